@@ -46,6 +46,8 @@ pub enum Call {
     ReverseRange { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
     /// Like [`Call::Scan`], with the values of small keys.
     Export { from: u64, to: u64, budget: u32 },
+    /// Return the sizes and loads of the node's databases, and its blocked clients.
+    Usage,
 }
 
 impl Call {
@@ -130,6 +132,31 @@ pub enum CallReply {
     Catalog(Box<Delta>),
     /// Stored keys and those of open batches, and the token at which to resume (`None` at the end).
     Exported(Vec<ExportedKey>, Option<u64>),
+    /// The reply to [`Call::Usage`].
+    Usage(Box<Usage>),
+}
+
+/// How a node's databases are used.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Usage {
+    /// Indexed by the number of the database.
+    pub databases: Vec<DatabaseUsage>,
+    /// The number of clients that wait in a blocking command.
+    pub blocked_count: u64,
+    /// The stored keys with the most blocked clients, and their numbers. Long keys are truncated.
+    pub awaited_keys: Vec<(Vec<u8>, u64)>,
+}
+
+/// One database at one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct DatabaseUsage {
+    /// The keys that the node stores, and the bytes of their names and values. `None` while they
+    /// are being counted after a restart.
+    pub size: Option<(u64, u64)>,
+    /// Requests per second from the node's clients.
+    pub ops_per_second: u64,
+    /// The counter and the leader of the latest term that the node knows for the database's slot.
+    pub term: Option<(u32, u16)>,
 }
 
 /// A key as one replica has it.
@@ -189,7 +216,7 @@ mod tests {
         let snapshot = Call::Snapshot { name: "a".to_owned(), cut: 8 };
         let status = Call::SnapshotStatus("a".to_owned());
         let range = Call::Range { first: b"a".to_vec(), end: None, budget: 9 };
-        let others = [snapshot, status, range, Call::Report];
+        let others = [snapshot, status, range, Call::Report, Call::Usage];
         for call in [scan, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }

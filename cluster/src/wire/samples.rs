@@ -10,7 +10,7 @@ use std::num::NonZeroU8;
 
 use super::VERSION_MIN;
 use super::anti_entropy::{ComparisonReply, ComparisonRequest, RecordsWriter, Summary};
-use super::call::{Call, CallReply, Report};
+use super::call::{Call, CallReply, DatabaseUsage, Report, Usage};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
     Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
@@ -201,11 +201,19 @@ fn ranges() -> Vec<Vec<u8>> {
     vec![call.encode(6), response.encode(6), CallReply::Unordered.encode(6)]
 }
 
-/// Returns the messages added in version 14.
+/// Returns the calls by which members report their state.
 fn reports() -> Vec<Vec<u8>> {
     let problems = vec!["why".to_owned()];
     let report = Report { problems, ops_per_second: 3, p99_us: [4, 5], free_bytes: Some(6) };
-    vec![Call::Report.encode(6), CallReply::Report(report).encode(6)]
+    let database = DatabaseUsage { size: Some((1, 2)), ops_per_second: 3, term: Some((4, 5)) };
+    let awaited_keys = vec![(b"k".to_vec(), 7)];
+    let usage = Box::new(Usage { databases: vec![database], blocked_count: 6, awaited_keys });
+    vec![
+        Call::Report.encode(6),
+        CallReply::Report(report).encode(6),
+        Call::Usage.encode(6),
+        CallReply::Usage(usage).encode(6),
+    ]
 }
 
 /// Returns the messages added in version 19.

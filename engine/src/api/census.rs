@@ -26,7 +26,7 @@ pub(crate) struct ShardCounts {
     pub(crate) range: ShardRange,
     pub(crate) databases: Box<DatabaseCounts>,
     /// False if all keys count for database 0, because the scan is incomplete.
-    is_divided: bool,
+    pub(crate) is_divided: bool,
 }
 
 /// True while a scan continues in the background.
@@ -62,7 +62,6 @@ pub(crate) async fn current(handle: &Handle) -> Result<Vec<ShardCounts>, Error> 
 }
 
 /// Like [`current`], for monitoring: while the scan is slow or fails, all keys count for database 0.
-/// Must be called on a core.
 pub(crate) async fn recent(handle: &Handle) -> Result<Vec<ShardCounts>, Error> {
     let shards = known(handle).await?;
     let is_scanning = &handle.node().server().census.0;

@@ -100,6 +100,8 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     gauge("used_memory_bytes", "Memory accounted for.", totals.used_bytes());
     gauge("resident_memory_bytes", "Resident set size of the process.", resident_bytes());
     gauge("clients", "Connected clients.", totals.all.client_count);
+    let blocked_count = handle.node().pubsub.directory.waiters().count();
+    gauge("blocked_clients", "Clients that wait in a blocking command.", blocked_count);
     gauge("subscribed_clients", "Clients with subscriptions.", totals.all.subscriber_count as u64);
     gauge("tracking_clients", "Clients with tracking on.", totals.all.tracking_client_count as u64);
     gauge("client_memory_bytes", "Memory used by client buffers.", totals.all.client_bytes);

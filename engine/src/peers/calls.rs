@@ -257,6 +257,9 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
                 .map(CallReply::Bool)
         }
         Call::Report => super::status::reports::local_report(handle).await.map(CallReply::Report),
+        Call::Usage => {
+            super::status::usage::local_usage(handle).await.map(|it| CallReply::Usage(it.into()))
+        }
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
         Call::Ports(received) => {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))

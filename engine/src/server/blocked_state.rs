@@ -8,6 +8,8 @@ use gridkv_core::commands::blocking::BlockingCommand;
 use gridkv_core::pubsub::waiters::Ticket;
 use gridkv_net::ring::ConnectionId;
 
+use crate::telemetry::requests::RequestStart;
+
 /// The sequence number under which the replies to attempts arrive.
 pub(super) const ATTEMPT: u64 = u64::MAX;
 /// The sequence number of the first part of a split transaction. Replies from this number on have no
@@ -37,6 +39,10 @@ impl BlockedClients {
 
 pub(super) struct Blocked {
     pub(super) command: BlockingCommand,
+    /// Its time is that of the latest attempt.
+    pub(super) start: RequestStart,
+    /// True from the start of an attempt until that has found nothing.
+    pub(super) is_attempting: bool,
     pub(super) deadline: Option<Instant>,
     pub(super) ticket: Option<Ticket>,
     pub(super) is_muted: bool,

@@ -286,9 +286,10 @@ impl ServerCore {
 
     fn on_timer(&mut self) {
         let Self { server, state, .. } = self;
-        // All cores share the ACL log and the waiters, so one of them drives their timers.
+        // All cores share the logs and the waiters, so one of them drives their timers.
         if state.id == 0 {
             state.shared.users.acl_log.tick(state.now);
+            state.tick_audit();
             state.recheck_waiters();
         }
         server.ring.resume_accepting();

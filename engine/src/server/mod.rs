@@ -14,6 +14,7 @@
 //! - A receive buffer is returned to the ring before the next event loop iteration.
 
 pub(crate) mod admin;
+mod audit;
 mod blocked_state;
 mod catalog;
 pub(crate) mod commands;

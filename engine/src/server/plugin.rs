@@ -72,6 +72,7 @@ impl Plugin for ServerPlugin {
         let core_ports = CorePorts::open(config, layout, &client_listeners, cluster_ip)?;
         let server = Arc::new(ServerNode {
             loads: std::iter::repeat_with(CoreLoad::default).take(layout.core_count).collect(),
+            audit: Default::default(),
             config_overrides: ConfigOverrides::default(),
             client_listeners,
             core_listeners: core_ports.listeners,

@@ -20,6 +20,7 @@ use crate::server::rewrite::ConfigOverrides;
 pub(crate) struct ServerNode {
     /// Indexed by core.
     pub(crate) loads: Vec<CoreLoad>,
+    pub(crate) audit: super::audit::Audit,
     pub(crate) config_overrides: ConfigOverrides,
     /// The client listeners, in the same order as on each data ring.
     pub(crate) client_listeners: Vec<ClientListener>,

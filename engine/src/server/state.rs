@@ -5,17 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::commands::acl::User;
 use gridkv_core::commands::acl::denied::Denial;
+use gridkv_core::commands::databases::{innermost, is_anchor, unqualify};
 use gridkv_core::commands::monitor::attached_lines;
 use gridkv_core::commands::scripts::cache::ScriptCache;
+use gridkv_core::commands::table::lookup;
+use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
-use gridkv_core::shard::SAMPLE_INTERVAL;
+use gridkv_core::shard::indexes::large_keys::LARGE_BYTES_MIN;
+use gridkv_core::shard::{Key, SAMPLE_INTERVAL};
 
 use super::feed::Feed;
 use super::functions::FunctionCache;
@@ -24,10 +27,21 @@ use super::shared::ServerNode;
 use crate::clock::wall_time;
 use crate::peers::PeerState;
 use crate::runtime::state::CoreState;
-use crate::telemetry::requests::RequestStart;
-use crate::telemetry::requests::hot_keys::LARGE_BYTES_MIN;
-use crate::telemetry::requests::redaction::redacted_arguments;
-use crate::telemetry::requests::slowlog::LogKind;
+use crate::telemetry::requests::hot_keys::SAMPLED_ONE_IN;
+use crate::telemetry::requests::redaction::{identifying_words, redacted_arguments};
+use crate::telemetry::requests::slowlog::{LogKind, SlowEntry, Summary};
+use crate::telemetry::requests::{Family, RequestStart};
+
+/// The number of keys of one request that count towards the hot keys.
+const SAMPLED_KEY_COUNT_MAX: usize = 32;
+
+/// A request in the form in which the slow log receives it.
+#[derive(Clone, Copy)]
+enum Logged<'a> {
+    /// The qualified arguments of the current request.
+    Current(&'a [&'a [u8]]),
+    Deferred(&'a RequestStart),
+}
 
 /// The sizes of a request and its reply.
 #[derive(Clone, Copy, Debug)]
@@ -143,20 +157,77 @@ impl ServerState {
             .max(settings.request_limits().bytes.saturating_add(settings.value_bytes_max()))
     }
 
+    /// Prepares the slow log and the latency families for a request that is queued, or that one key
+    /// may not identify.
+    pub(crate) fn summarize(&mut self, client: &mut Client, command: &Command, args: &[&[u8]]) {
+        let (start, inner) = innermost(command, args).unwrap_or((0, command));
+        let has_source = inner.is_script()
+            && !matches!(inner.run, Run::EvalSha)
+            && !inner.has(Flag::CallsFunction);
+        let source = args.get(start + 1).filter(|_| has_source);
+        let digest = source.map(|source| self.scripts.digest_of(source));
+        let words = || identifying_words(command, args, digest.as_deref());
+        let requests = &mut self.base.recorder.requests;
+        match &mut client.multi {
+            Some(multi) if matches!(command.run, Run::Exec) && !multi.is_aborted => {
+                let queued = &multi.transaction;
+                requests
+                    .assign(Family::of((0..queued.request_count()).map(|it| queued.command(it))));
+                requests.summary = std::mem::take(&mut multi.summary);
+            }
+            Some(multi) if !command.has(Flag::Immediate) => {
+                // The reply is only `QUEUED`.
+                requests.assign(Family::Other);
+                multi.summary.push_joined(words());
+            }
+            _ if inner.keys.first > 0 => requests.summary.extend(words()),
+            _ => {}
+        }
+    }
+
+    /// Counts the keys of a sampled request towards the hot keys.
+    #[cold]
+    pub(crate) fn sample_keys(&mut self, command: &Command, args: &[&[u8]]) {
+        let Some((start, command)) = innermost(command, args) else { return };
+        let keys = command.key_positions(&args[start..]).map(|at| args[start + at]);
+        for key in keys.filter(|key| !is_anchor(key)).take(SAMPLED_KEY_COUNT_MAX) {
+            let token = self.token_key().token(key);
+            self.recorder.requests.hot_keys.record_sample(token, key, SAMPLED_ONE_IN);
+        }
+    }
+
     /// Adds a slow or large request to the slow log.
     #[cold]
-    fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
-        let client = (client.address.to_string(), client.name.clone());
+    fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, request: Logged<'_>, client: &Client) {
+        let current = &self.recorder.requests.summary;
+        // The arguments of these do not say what they run.
+        let is_opaque = |it: &Command| it.is_script() || matches!(it.run, Run::Exec | Run::Once);
+        let (summary, is_summary): (Summary, _) = match request {
+            Logged::Deferred(start) => (start.summary(), true),
+            Logged::Current(args) => match lookup(args) {
+                Some(it) if is_opaque(it) && !current.is_empty() => (current.clone(), true),
+                Some(it) => (redacted_arguments(&unqualify(it, args)).into_iter().collect(), false),
+                None => (redacted_arguments(args).into_iter().collect(), false),
+            },
+        };
+        let entry = SlowEntry {
+            id: 0,
+            at: wall_time(),
+            amount,
+            arguments: summary.words(),
+            is_summary,
+            database: client.database,
+            client_address: client.address.to_string(),
+            client_name: client.name.clone(),
+        };
         let len = self.settings.slowlog_len;
-        let arguments = &arguments.iter().map(|it| name_of(it)).collect::<Vec<_>>();
-        self.recorder.requests.slowlog.record(kind, amount, len, wall_time(), arguments, client);
+        self.recorder.requests.slowlog.record(kind, entry, len);
     }
 
     /// Logs a request if it exceeded the slow log threshold.
     pub(crate) fn log_if_slow(&mut self, elapsed: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| elapsed >= threshold) {
-            let args = redacted_arguments(arguments);
-            self.add_to_slowlog(LogKind::Slow, micros(elapsed), &args, client);
+            self.add_to_slowlog(LogKind::Slow, micros(elapsed), Logged::Current(arguments), client);
         }
     }
 
@@ -185,7 +256,7 @@ impl ServerState {
 
     #[cold]
     fn log_size(&mut self, kind: LogKind, bytes: usize, arguments: &[&[u8]], client: &Client) {
-        self.add_to_slowlog(kind, bytes as u64, &redacted_arguments(arguments), client);
+        self.add_to_slowlog(kind, bytes as u64, Logged::Current(arguments), client);
     }
 
     /// Returns true if a request waited too long and is the first such request in this iteration.
@@ -212,7 +283,7 @@ impl ServerState {
         reply_bytes: usize,
         client: &Client,
     ) {
-        if start.command.is_none() {
+        if !start.is_counted() {
             return;
         }
         self.recorder.requests.complete(&start, reply_bytes);
@@ -234,26 +305,20 @@ impl ServerState {
     }
 
     fn log_completion(&mut self, start: &RequestStart, reply_bytes: usize, client: &Client) {
-        let Some(command) = start.command else { return };
-        if self.recorder.requests.hot_keys.is_large(reply_bytes)
-            && let Some(key) = start.full_key().filter(|_| command.keys.first > 0)
+        if self.recorder.requests.hot_keys.large.is_large(reply_bytes)
+            && let Some(key) = start.full_key()
         {
-            self.recorder.requests.hot_keys.record_large(key, reply_bytes);
+            let key = Key::new(self.token_key(), &key);
+            self.recorder.requests.hot_keys.large.record(key, reply_bytes);
         }
-        let elapsed = self.now.saturating_duration_since(start.at);
-        let is_slow = self.should_log_delay(elapsed);
-        let is_large = self.settings.large_reply.is_some_and(|limit| reply_bytes > limit);
-        if is_slow || is_large {
-            let (name, key) = (command.name.to_ascii_uppercase(), start.key());
-            let mut arguments: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
-            arguments.extend((!key.is_empty()).then_some(&key[..]));
-            if is_slow {
-                self.delay_logged_at = Some(self.now);
-                self.add_to_slowlog(LogKind::Slow, micros(elapsed), &arguments, client);
-            }
-            if is_large {
-                self.add_to_slowlog(LogKind::LargeReply, reply_bytes as u64, &arguments, client);
-            }
+        let (elapsed, request) =
+            (self.now.saturating_duration_since(start.at), Logged::Deferred(start));
+        if self.should_log_delay(elapsed) {
+            self.delay_logged_at = Some(self.now);
+            self.add_to_slowlog(LogKind::Slow, micros(elapsed), request, client);
+        }
+        if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
+            self.add_to_slowlog(LogKind::LargeReply, reply_bytes as u64, request, client);
         }
     }
 

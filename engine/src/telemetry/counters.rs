@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::machine::QueueLengths;
 
 use super::error_counts::ErrorCounts;
@@ -12,6 +13,8 @@ pub(crate) struct Counters {
     pub(crate) connections_received: u64,
     pub(crate) connections_rejected: u64,
     pub(crate) commands: u64,
+    /// The commands by the database of their client. That of database 0 is incomplete.
+    pub(crate) database_commands: [u64; Database::COUNT],
     pub(crate) errors: ErrorCounts,
     pub(crate) forwarded: u64,
     /// Batches of requests, replies or transaction steps posted to other cores.
@@ -40,6 +43,8 @@ impl Counters {
         self.connections_received += other.connections_received;
         self.connections_rejected += other.connections_rejected;
         self.commands += other.commands;
+        let by_database = self.database_commands.iter_mut().zip(other.database_commands);
+        by_database.for_each(|(sum, count)| *sum += count);
         self.errors.add(&other.errors);
         self.forwarded += other.forwarded;
         self.core_messages += other.core_messages;

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use gridkv_cluster::NodeId;
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_core::replication::traces::{Span, SpanOutcome, SpanPart};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
@@ -126,6 +127,7 @@ fn encode_span(QueuedSpan { span, start_time, local_node }: &QueuedSpan) -> Json
         }
     };
     let start = start_time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let KeyLabel { database, name } = KeyLabel::of(&span.key);
     json!({
         "traceId": format!("{trace:032x}"),
         "spanId": format!("{id:016x}"),
@@ -135,7 +137,10 @@ fn encode_span(QueuedSpan { span, start_time, local_node }: &QueuedSpan) -> Json
         "kind": kind,
         "startTimeUnixNano": start.as_nanos().to_string(),
         "endTimeUnixNano": (start + span.duration).as_nanos().to_string(),
-        "attributes": [encode_attribute("db.key", &span.key.escape_ascii().to_string())],
+        "attributes": [
+            encode_attribute("db.key", &name),
+            encode_attribute("db.namespace", &database.index().to_string()),
+        ],
         "status": status,
     })
 }

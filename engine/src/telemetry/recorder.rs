@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::machine::QueueLengths;
 
 use super::counters::{Counters, Waits};
@@ -29,6 +30,8 @@ const SAMPLE_COUNT: usize = 16;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct PerSecond {
     pub(crate) commands: f64,
+    /// The commands by the database of their client.
+    pub(crate) databases: [f64; Database::COUNT],
     pub(crate) input_bytes: f64,
     pub(crate) output_bytes: f64,
     /// The fraction of time spent working, from 0 to 1 per core, regardless of the idle mode.
@@ -39,6 +42,7 @@ impl PerSecond {
     /// Adds the load of another core, including its utilization.
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands += other.commands;
+        self.databases.iter_mut().zip(other.databases).for_each(|(sum, rate)| *sum += rate);
         self.input_bytes += other.input_bytes;
         self.output_bytes += other.output_bytes;
         self.busy += other.busy;
@@ -102,13 +106,19 @@ impl Recorder {
             return PerSecond::default();
         }
         // The counters may have been reset in between.
-        let rate =
-            |count: fn(&Counters) -> u64| count(last).saturating_sub(count(first)) as f64 / seconds;
+        let rate = |count: &dyn Fn(&Counters) -> u64| {
+            count(last).saturating_sub(count(first)) as f64 / seconds
+        };
+        let of_database = |counters: &Counters, index: usize| match index {
+            0 => counters.commands.saturating_sub(counters.database_commands[1..].iter().sum()),
+            _ => counters.database_commands[index],
+        };
         PerSecond {
-            commands: rate(|it| it.commands),
-            input_bytes: rate(|it| it.input_bytes),
-            output_bytes: rate(|it| it.output_bytes),
-            busy: rate(|it| it.busy_nanos) / 1e9,
+            commands: rate(&|it| it.commands),
+            databases: std::array::from_fn(|index| rate(&|it| of_database(it, index))),
+            input_bytes: rate(&|it| it.input_bytes),
+            output_bytes: rate(&|it| it.output_bytes),
+            busy: rate(&|it| it.busy_nanos) / 1e9,
         }
     }
 }

@@ -14,6 +14,7 @@ mod catalog;
 mod changes;
 mod core_ports;
 mod cross_slot;
+mod diagnosis;
 mod embedded;
 mod eviction;
 mod faults;

@@ -131,8 +131,10 @@ fn pages_survive_a_snapshot_and_resharding() {
 fn check_names_a_damaged_collection() {
     let (_root, data) = temp_path("data");
     let node = Node::open(on_disk(SHAPES[0], &data));
-    fill(&mut node.connect(), "RPUSH l", 0..100, 2_000);
-    fill(&mut node.connect(), "ZADD z", 0..300, 50);
+    let mut client = node.connect();
+    client.cmd_ok("SELECT 2");
+    fill(&mut client, "RPUSH l", 0..100, 2_000);
+    fill(&mut client, "ZADD z", 0..300, 50);
     node.stop();
     let check = || run_cli(&["check", "--data", utf8(&data)]);
     check().assert_success();
@@ -145,7 +147,10 @@ fn check_names_a_damaged_collection() {
         }
     }
     let report = check().stdout;
-    assert!(report.contains("damaged collection \"l\"") && !report.contains("\"z\""), "{report}");
+    assert!(
+        report.contains("damaged collection \"l\" in database 2") && !report.contains("\"z\""),
+        "{report}"
+    );
 }
 
 #[test]

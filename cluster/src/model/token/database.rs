@@ -145,6 +145,39 @@ pub fn name_of(key: &[u8]) -> &[u8] {
     &key[Database::of(key).prefix().len()..]
 }
 
+/// A stored key in the form in which logs, messages and reports show it.
+///
+/// It is displayed as `"name"` or `"name" in database 2`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyLabel {
+    /// The database of the key.
+    pub database: Database,
+    /// The name in printable ASCII, with escapes for other bytes. It is `(internal)` for a hidden
+    /// record, and for the key that places a request without keys.
+    pub name: String,
+}
+
+impl KeyLabel {
+    /// Describes a stored key.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Self {
+        let name = match name_of(key) {
+            name if is_reserved(name) => "(internal)".to_owned(),
+            name => name.escape_ascii().to_string(),
+        };
+        Self { database: Database::of(key), name }
+    }
+}
+
+impl std::fmt::Display for KeyLabel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.database {
+            Database::ZERO => write!(f, "\"{}\"", self.name),
+            Database(number) => write!(f, "\"{}\" in database {number}", self.name),
+        }
+    }
+}
+
 /// Returns true if `name` starts like a hidden key or a key of a numbered database.
 #[must_use]
 #[inline]
@@ -171,6 +204,17 @@ mod tests {
                 [database.key(b"k"), hidden::key(other, b"k")].map(|it| tokens.slot(&it)),
                 [other; 2]
             );
+        }
+    }
+
+    #[test]
+    fn label_has_no_internal_prefix() {
+        let label = |key: &[u8]| KeyLabel::of(key).to_string();
+        assert_eq!(label(b"a\n\xff"), r#""a\n\xff""#);
+        assert_eq!(label(&Database(12).key(b"jobs")), r#""jobs" in database 12"#);
+        assert_eq!(label(&Database(1).key(hidden::PREFIX)), r#""(internal)" in database 1"#);
+        for key in [NAMELESS_KEY, &hidden::key(Slot::for_key(b"k"), b"page")] {
+            assert_eq!(label(key), r#""(internal)""#);
         }
     }
 

@@ -20,7 +20,7 @@ const ANCHOR: &[u8] = hidden::PREFIX;
 const TYPICAL_KEY_BYTES: usize = 64;
 
 /// Returns true if `key` only identifies the database of a script.
-pub(crate) fn is_anchor(key: &[u8]) -> bool {
+pub fn is_anchor(key: &[u8]) -> bool {
     name_of(key) == ANCHOR || key == NAMELESS_KEY
 }
 

@@ -228,6 +228,8 @@ pub enum Flag {
     SetsCaching,
     /// It has subcommands, but also runs on its own.
     Subcommands,
+    /// It destroys data or changes the node, so it is logged with its user and client.
+    Audited,
 }
 
 impl Flag {

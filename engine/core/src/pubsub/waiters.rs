@@ -115,6 +115,12 @@ impl Waiters {
         self.keys.len()
     }
 
+    /// Iterates over the keys that clients wait for, with the numbers of those clients.
+    pub fn awaited_keys(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        let count = |key: &WatchedKey| key.queues.values().map(|it| it.waiters.len()).sum();
+        self.keys.iter().map(move |(key, it)| (&key[..], count(it))).filter(|it| it.1 > 0)
+    }
+
     /// Returns true if a new client must let others go first on all of its keys.
     pub fn must_queue(&self, keys: &[&[u8]], interest: &Interest) -> bool {
         let is_taken = |key: &WatchedKey| {

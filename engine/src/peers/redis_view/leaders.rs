@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gridkv_cluster::Token;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Member, Topology};
+use gridkv_cluster::{Slot, Token};
 
 /// Slot counts by availability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,7 +70,15 @@ impl Leaders {
         self.replicas(token).iter().copied().chain(members).find(|node| is_available(*node))
     }
 
-    pub(super) fn replicas(&self, token: Token) -> &[NodeId] {
+    /// Returns the `elected` leader of a slot while it is reachable, and otherwise the node that the
+    /// next command will ask to lead.
+    pub(crate) fn current(&self, slot: Slot, elected: Option<NodeId>) -> Option<NodeId> {
+        let is_available =
+            |node| self.reachable.contains(&node) && self.replicas(slot.first()).contains(&node);
+        elected.filter(|it| is_available(*it)).or_else(|| self.leader(slot.first(), is_available))
+    }
+
+    pub(crate) fn replicas(&self, token: Token) -> &[NodeId] {
         self.placement.replicas(token)
     }
 

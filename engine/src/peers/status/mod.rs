@@ -4,6 +4,7 @@ mod disk_probe;
 pub(crate) mod events;
 pub(crate) mod reports;
 mod spans;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -36,6 +36,7 @@ pub(crate) struct Reports {
     /// The read and write latencies for this node's own report.
     latencies: [AtomicU32; 2],
     disk_probe: DiskProbe,
+    pub(super) usage: super::usage::PeerUsage,
 }
 
 impl Reports {

@@ -8,6 +8,7 @@
 //! ```
 
 use gridkv_cluster::NodeId;
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_core::replication::traces::{Span, SpanPart};
 
 use crate::peers::host::PeerHost;
@@ -25,7 +26,8 @@ impl PeerHost {
         let links = self.cluster().map(|cluster| &cluster.links);
         let Span { name, duration, .. } = span;
         let outcome = span.outcome.name();
-        let key = span.key.escape_ascii();
+        let KeyLabel { database, name: key } = KeyLabel::of(&span.key);
+        let database = Some(database.index()).filter(|it| *it > 0);
         let description = match span.part {
             SpanPart::Operation(_) => format!("{name} {outcome}"),
             SpanPart::ReplicaRequest(_, to) => format!("{name} {outcome} by {}", peer(Some(to))),
@@ -37,7 +39,7 @@ impl PeerHost {
             }
         };
         let operation = format_args!("{:012x}", span.operation.0);
-        tracing::info!(target: TARGET, %operation, %key, took = ?duration, "{description}");
+        tracing::info!(target: TARGET, %operation, %key, database, took = ?duration, "{description}");
         if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {
             let age = self.state().time().at.saturating_since(span.started_at);

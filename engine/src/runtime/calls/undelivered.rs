@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_core::commands::embedded::{Call, Output};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Job;
@@ -96,7 +97,7 @@ impl Delivery {
         let report = move |result: Result<Output, Error>| {
             drop(unfinished);
             if let Err(error) = result {
-                tracing::error!(key = %key.escape_ascii(), %error, "cannot return an element or a job");
+                tracing::error!(key = %KeyLabel::of(&key), %error, "cannot return an element or a job");
             }
         };
         let id = node.undelivered.next_id.fetch_add(1, Ordering::Relaxed);

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, zip};
 use gridkv_core::error::Error;
 use serde::Serialize;
 
@@ -15,6 +15,8 @@ use super::health_log::HealthLog;
 use crate::api::handle::Handle;
 use crate::api::metrics::Totals;
 use crate::clock::wall_time;
+use crate::peers::status::reports::poll_reports;
+use crate::peers::status::usage::poll_usage;
 use crate::peers::status::{MemberState, Status};
 use crate::server::commands::reports::latency::request_stats;
 use crate::telemetry::requests::RequestStats;
@@ -81,7 +83,7 @@ impl History {
                 self.push(sample);
                 if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
-                    let _ = block_on(crate::peers::status::reports::poll_reports(handle));
+                    let _ = block_on(zip(poll_reports(handle), poll_usage(handle)));
                 }
             }
             if let Ok(health) = block_on(handle.health()) {

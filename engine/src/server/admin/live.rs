@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use futures_lite::future::block_on;
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_core::error::Error;
-use gridkv_core::exec::text;
 use serde::Serialize;
 
 use super::history::{History, Sample};
@@ -33,10 +33,18 @@ struct Event {
     samples: Vec<Sample>,
     slow: Vec<SlowRequest>,
     /// Hot keys with their requests per second.
-    hot: Vec<(String, f64)>,
+    hot: Vec<KeyRow<f64>>,
     /// Large keys with their sizes in bytes.
-    big: Vec<(String, usize)>,
+    big: Vec<KeyRow<u64>>,
     config: String,
+}
+
+/// The database and the name of a key, and a figure.
+type KeyRow<T> = (usize, String, T);
+
+fn key_row<T>(key: &[u8], figure: T) -> KeyRow<T> {
+    let KeyLabel { database, name } = KeyLabel::of(key);
+    (database.index(), name, figure)
 }
 
 #[derive(Serialize)]
@@ -44,8 +52,23 @@ struct SlowRequest {
     /// Unix time in milliseconds.
     at: u64,
     micros: u64,
+    database: usize,
     words: Vec<String>,
     client: String,
+}
+
+impl From<SlowEntry> for SlowRequest {
+    fn from(entry: SlowEntry) -> Self {
+        let all: Vec<&[u8]> = entry.arguments.iter().map(Vec::as_slice).collect();
+        let shown = if entry.is_summary { all } else { name_and_keys(&all) };
+        Self {
+            at: entry.at.as_millis(),
+            micros: entry.amount,
+            database: entry.database.index(),
+            words: shown.iter().map(|it| it.escape_ascii().to_string()).collect(),
+            client: entry.client_address,
+        }
+    }
 }
 
 /// Sends events until the page is closed or the node stops.
@@ -78,21 +101,15 @@ async fn collect_event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, E
     let mut slow = handle.caller().on_all_cores(slow).await?.concat();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.at));
     slow.truncate(ROW_COUNT);
-    let slow =
-        slow.into_iter().map(|SlowEntry { at, amount, arguments, client_address, .. }| {
-            let args: Vec<&[u8]> = arguments.iter().map(Vec::as_slice).collect();
-            let words = name_and_keys(&args).into_iter().map(text).collect();
-            SlowRequest { at: at.as_millis(), micros: amount, words, client: client_address }
-        });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
     let config = |host: &mut ServerCore| host.state.settings.to_string();
     Ok(Event {
         overview,
         samples,
-        slow: slow.collect(),
-        hot: hot.into_iter().map(|it| (text(&it.key), it.per_second)).collect(),
-        big: big.into_iter().map(|(key, bytes)| (text(&key), bytes)).collect(),
+        slow: slow.into_iter().map(SlowRequest::from).collect(),
+        hot: hot.into_iter().map(|it| key_row(&it.key, it.per_second)).collect(),
+        big: big.into_iter().map(|(key, bytes)| key_row(&key, bytes)).collect(),
         config: handle.caller().on_core(0, config).await?,
     })
 }

@@ -44,6 +44,7 @@ use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::sockets::listen::listen;
 use crate::runtime::sockets::tls::{Identity, load_identity};
+use crate::server::audit;
 
 /// Timeouts for a single write and for a complete response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,6 +66,9 @@ const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 /// Maximum size of a request head in bytes, and maximum number of headers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADER_COUNT_MAX: usize = 64;
+
+/// Number of characters of a request target that the log shows.
+const LOGGED_TARGET_LEN_MAX: usize = 256;
 
 /// Paths of the liveness and readiness probes.
 const PROBE_PATHS: [&str; 3] = ["/healthz", "/readyz", "/readyz/writes"];
@@ -292,13 +296,7 @@ fn serve_authorized(
     let route = if request.method == Method::Get { routes::get } else { routes::post };
     let response = route(&request.target, handle).unwrap_or_else(Response::unavailable);
     if request.method == Method::Post {
-        let command = percent_decode_str(request.target.trim_start_matches('/'));
-        let command = command.decode_utf8_lossy().escape_debug().to_string();
-        let user = access::user_name(request, handle);
-        let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
-        let text =
-            format!("{user}{} requested {command}: {}", client.ip(), response.body.trim_end());
-        handle.node().events().info(text);
+        log_operation(request, &response, client, handle);
     }
     match (response.status, request.target.as_str()) {
         (200, "/live") => {
@@ -310,6 +308,18 @@ fn serve_authorized(
         (200, "/") => respond(stream, HTML, &response),
         _ => respond(stream, PLAIN_TEXT, &response),
     }
+}
+
+/// Logs a POST request with its outcome.
+fn log_operation(request: &HttpRequest, response: &Response, client: SocketAddr, handle: &Handle) {
+    let target = request.target.trim_start_matches('/');
+    let operation = percent_decode_str(target).decode_utf8_lossy();
+    let operation: String = operation.escape_debug().take(LOGGED_TARGET_LEN_MAX).collect();
+    let kind = routes::OPERATIONS.into_iter().find(|it| request.target.starts_with(it));
+    let user = access::user_name(request, handle);
+    let text = format!("{operation}: {}", response.body.trim_end());
+    let address = client.ip().to_string();
+    audit::log_request(handle.node(), user.as_deref(), &address, kind.unwrap_or("/"), &text);
 }
 
 const PLAIN_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";

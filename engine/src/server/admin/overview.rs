@@ -9,6 +9,7 @@ use crate::api::metrics::Totals;
 use crate::peers::status::Status;
 use crate::peers::status::events::Event;
 use crate::peers::status::reports::local_report;
+use crate::peers::status::usage::UsageStatus;
 use crate::server::driver::ServerCore;
 
 /// The JSON object served at `/status`. The serialized names are a public interface.
@@ -39,6 +40,8 @@ pub(crate) struct Overview {
     cluster_totals: Option<ClusterTotals>,
     /// Recent events, newest first.
     events: Vec<Event>,
+    #[serde(flatten)]
+    usage: UsageStatus,
     #[serde(flatten)]
     pub(crate) status: Status,
 }
@@ -104,6 +107,7 @@ impl Overview {
             busy_cores: all.per_second.busy,
             cluster_totals,
             events: node.events().recent(),
+            usage: UsageStatus::collect(handle, &status).await?,
             status,
         })
     }

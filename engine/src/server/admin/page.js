@@ -226,6 +226,18 @@
     }));
   };
 
+  const usage = (overview) => {
+    // A standalone node has no leaders or members, which are in the last column.
+    const trim = (row) => (overview.cluster === null ? row.slice(0, -1) : row);
+    const known = (value, show) => (value === null ? "–" : show(value));
+    table("databases", trim(["Database", "#Keys", "#Size", "#Requests/s", "Leader"]), overview.databases.map((it) =>
+      trim([it.database, known(it.keys, count), known(it.bytes, bytes), count(it.commands_per_second), it.leader ?? (it.database === 0 ? "per slot" : "–")])), "");
+    find("blocked").textContent = `Blocked clients: ${overview.blocked_clients}`;
+    table("awaited", trim(["Database", "Waiting for key", "#Clients", "Connected to"]), overview.awaited_keys.map((it) =>
+      trim([it.database, it.key, count(it.clients), it.members.join(", ")])), "No client waits in a blocking command.");
+  };
+  const request = (words) => (words[0] === "EXEC" && words.length > 1 ? `EXEC: ${words.slice(1).join("; ")}` : words.join(" "));
+
   let samples = [];
   const show = (event) => {
     const { overview } = event;
@@ -240,12 +252,13 @@
     document.title = `${SIGNS[overview.verdict]} ${overview.node || "GridKV"}`;
     totals(overview.cluster_totals);
     showStats(overview, samples[samples.length - 1]);
+    usage(overview);
     charts.forEach((draw) => draw(samples));
     cluster(overview, samples);
     table("events", ["Time", "Event"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "No events since startup.");
-    table("hot", ["Key", "#Requests per second"], event.hot.map(([key, rate]) => [key, count(rate)]), "No recent requests.");
-    table("big", ["Key", "#Size"], event.big.map(([key, size]) => [key, bytes(size)]), "No key of 1 KiB or more has been accessed.");
-    table("slow", ["Time", "#Duration", "Request", "Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.words.join(" "), it.client]), "None.");
+    table("hot", ["Database", "Key", "#Requests/s"], event.hot.map(([database, key, rate]) => [database, key, count(rate)]), "No recent requests.");
+    table("big", ["Database", "Key", "#Size"], event.big.map(([database, key, size]) => [database, key, bytes(size)]), "No key of 1 KiB or more is known.");
+    table("slow", ["Time", "#Duration", "Database", "Request", "Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.database, request(it.words), it.client]), "None.");
     find("config").textContent = event.config;
   };
 

@@ -77,6 +77,19 @@ fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
     }
 }
 
+/// The paths of [`post`].
+pub(super) const OPERATIONS: [&str; 9] = [
+    "/drain",
+    "/leave",
+    "/remove",
+    "/revoke",
+    "/cancel",
+    "/replicas",
+    "/repair",
+    "/recover",
+    "/snapshot",
+];
+
 /// The query parameters of [`post`].
 const PARAMETERS: [&str; 8] =
     ["accept_loss", "count", "force", "id", "member", "min_acks", "name", "undo"];
@@ -121,8 +134,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
             AdminRequest::SetReplicas(count, write_min)
         }
         _ => {
-            let text = "not found; available operations: /drain, /leave, /remove, /revoke, \
-                        /cancel, /replicas, /repair, /recover, /snapshot";
+            let text = format!("not found; available operations: {}", OPERATIONS.join(", "));
             return Ok(Response::line(404, text));
         }
     };

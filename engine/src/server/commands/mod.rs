@@ -8,7 +8,7 @@ pub(crate) mod docs;
 mod functions;
 pub(crate) mod handlers;
 pub(crate) mod keys;
-mod node;
+pub(super) mod node;
 mod persistence;
 mod pubsub;
 mod reply;

@@ -131,6 +131,13 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
     })
 }
 
+/// Returns whether the value of a setting is secret, or `None` if `CONFIG SET` has no such setting.
+pub(in crate::server) fn is_secret_setting(name: &[u8]) -> Option<bool> {
+    // This value is accepted for every setting, before it is parsed.
+    let (option, _) = to_gridkv_setting(&text(name).to_ascii_lowercase(), "notice")?;
+    Some(matches!(option, "password" | "cluster_secret"))
+}
+
 /// Formats an optional limit as Redis does, with -1 for off.
 fn to_redis_limit(limit: Option<impl ToString>) -> String {
     limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())

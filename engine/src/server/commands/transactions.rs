@@ -17,6 +17,7 @@ use gridkv_core::shard::{Key, Shards};
 
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
+use crate::telemetry::requests::slowlog::Summary;
 
 /// The requests that a client has queued since MULTI.
 #[derive(Debug)]
@@ -30,6 +31,8 @@ pub(crate) struct Multi {
     pub(crate) memory: ClientCharge,
     /// The requests that were queued while the node had a monitor.
     pub(crate) monitor_lines: Vec<Vec<u8>>,
+    /// The queued requests as the slow log shows them.
+    pub(crate) summary: Summary,
     /// The database after the queued requests.
     pub(crate) database: Database,
 }
@@ -82,6 +85,7 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
         changes_functions: false,
         memory,
         monitor_lines: Vec::new(),
+        summary: Summary::of_transaction(),
         database: call.client.database,
     };
     call.client.multi = Some(Box::new(multi));

@@ -145,6 +145,9 @@ impl Session {
                 state.monitor(&mut self.client, command, arguments);
             }
             state.recorder.requests.begin(command);
+            if command.is_barrier() || self.client.multi.is_some() {
+                state.summarize(&mut self.client, command, arguments);
+            }
             let header = self.header(command, token);
             if self.client.tracking.is_none() {
                 self.admit(state, header, command, arguments, request_bytes);

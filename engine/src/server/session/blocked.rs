@@ -15,13 +15,14 @@ use gridkv_core::exec::{Command, text};
 use gridkv_core::pubsub::waiters::Waiter;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
-use gridkv_core::wait::Completed;
+use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::{Phase, Session};
 use crate::runtime::state::CoreState;
 use crate::server::Server;
 use crate::server::blocked_state::{ATTEMPT, Blocked};
 use crate::server::state::ServerState;
+use crate::telemetry::requests::Family;
 
 /// Wake-ups between nodes can be lost, so in a cluster the first waiter of each key also retries at
 /// this interval. The interval grows with the number of keys, which bounds the load.
@@ -52,8 +53,10 @@ impl Session {
         }
         let deadline = command.timeout().filter(|it| *it < TIMEOUT_MAX).map(|it| state.now + it);
         let (is_muted, charge) = (self.is_muted(), state.accounts_for(&self.client.user).charge());
-        self.blocked =
-            Some(Box::new(Blocked { command, deadline, ticket: None, is_muted, charge }));
+        let (start, is_attempting) = (state.recorder.requests.defer_reply(args), false);
+        let blocked =
+            Blocked { command, start, is_attempting, deadline, ticket: None, is_muted, charge };
+        self.blocked = Some(Box::new(blocked));
         self.barrier = Some(ATTEMPT);
         self.advance_blocked(state);
     }
@@ -80,6 +83,9 @@ impl Session {
         while let Some(action) = blocked.command.poll() {
             match action {
                 Action::Send(request) => {
+                    if !std::mem::replace(&mut blocked.is_attempting, true) {
+                        blocked.start.at = state.now;
+                    }
                     let Some(done) = self.send_attempt(state, request) else { break };
                     let reply = self.publish_attached(state, &done.result);
                     state.counters.errors.count_reply(reply);
@@ -87,6 +93,7 @@ impl Session {
                     hold = done.hold;
                 }
                 Action::Retry | Action::Empty => {
+                    blocked.is_attempting = false;
                     let (keys, interest) = (blocked.command.keys(), blocked.command.interest());
                     let mut waiters = state.routing.router.directory().waiters();
                     match (action, blocked.ticket) {
@@ -96,22 +103,43 @@ impl Session {
                 }
                 Action::Join => self.join_queues(state, &mut blocked),
                 Action::Reply(reply) => {
-                    self.leave_queues(state, &blocked);
-                    (self.barrier, self.client.is_blocked) = (None, false);
-                    self.client.active_at = state.now;
-                    if reply.is_empty() {
-                        // The reply to a later request would be mistaken for this one.
-                        self.begin_close();
-                    }
-                    let start = self.replies.buffer().len();
-                    if !blocked.is_muted {
-                        self.replies.buffer().extend(reply);
-                    }
-                    return self.complete_local(state, start, PartOutcome::Reply, hold);
+                    return self.complete_blocked(state, *blocked, &reply, hold);
                 }
             }
         }
         self.blocked = Some(blocked);
+    }
+
+    fn complete_blocked(
+        &mut self,
+        state: &mut ServerState,
+        mut blocked: Blocked,
+        reply: &[u8],
+        hold: Option<DurablePoint>,
+    ) {
+        self.leave_queues(state, &blocked);
+        (self.barrier, self.client.is_blocked) = (None, false);
+        self.client.active_at = state.now;
+        if reply.is_empty() {
+            // The reply to a later request would be mistaken for this one.
+            self.begin_close();
+        }
+        if !blocked.is_attempting {
+            // A timeout says nothing about the latency of reads or writes.
+            blocked.start.assign(Family::Other);
+            blocked.start.at = state.now;
+        }
+        if reply.starts_with(b"-") {
+            state.recorder.requests.count_failure(&blocked.start);
+        }
+        let offset = self.replies.buffer().len();
+        if !blocked.is_muted && !self.is_muted() {
+            self.replies.buffer().extend_from_slice(reply);
+        }
+        match hold {
+            Some(hold) => self.replies.hold(offset, hold, blocked.start.held()),
+            None => state.record_completion(blocked.start, reply.len(), &self.client),
+        }
     }
 
     /// Returns the reply, unless it will arrive through [`Session::on_attempt_reply`].

@@ -83,8 +83,7 @@ impl Session {
             return;
         }
         self.record_affinity(state, command.key_positions(args).next().map(|at| args[at]));
-        let logged_args = if command.is_script() { &[] } else { &args[1..] };
-        let reply_position = self.defer_reply(state, Gather::One, 1, logged_args);
+        let reply_position = self.defer_reply(state, Gather::One, 1, &args[1..]);
         if let Some((pending, _)) = &mut self.merged {
             return pending.push(command, original, args);
         }

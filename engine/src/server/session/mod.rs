@@ -36,7 +36,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::exec::{Command, Flag, KeySearch, Run};
+use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::machine::affinity::Affinity;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::ReplyQueue;
@@ -570,6 +570,7 @@ impl Session {
         request_bytes: usize,
     ) {
         self.client.record_command(command, arguments);
+        state.counters.database_commands[self.client.database.index()] += 1;
         let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
         match qualified {
             Ok(()) => self.check_and_admit(state, (command, token), arguments, request_bytes),
@@ -577,13 +578,17 @@ impl Session {
         }
         let reply_bytes = self.replies.len().saturating_sub(bytes_before);
         let has_failed = state.counters.errors.total > errors_before;
-        state.recorder.requests.end(request_bytes, reply_bytes, has_failed);
         state.log_if_large(RequestSizes { request_bytes, reply_bytes }, arguments, &self.client);
-        if command.keys.first > 0
-            && command.keys.search != KeySearch::Streams
-            && let Some(key) = arguments.get(command.keys.first)
-        {
-            state.recorder.requests.hot_keys.record(token, key, reply_bytes.max(request_bytes));
+        let requests = &mut state.recorder.requests;
+        requests.end(request_bytes, reply_bytes, has_failed);
+        match arguments.get(command.keys.first) {
+            _ if has_failed => {}
+            Some(key) if !command.is_barrier() => requests.hot_keys.record(token, key, reply_bytes),
+            _ => {
+                if requests.hot_keys.should_sample() {
+                    state.sample_keys(command, arguments);
+                }
+            }
         }
     }
 

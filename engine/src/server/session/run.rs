@@ -174,6 +174,7 @@ impl Session {
 
     /// Runs a session command directly, or spawns the task for a task command.
     fn run_handler(&mut self, state: &mut ServerState, command: &'static Command, args: &[&[u8]]) {
+        state.audit(&self.client, command, args);
         match state.shared.handlers[index_of(command)] {
             Some(Handler::Session(run)) => self.run_session(state, args, run),
             Some(Handler::Shared(run, _)) if !state.is_replicated() => {
@@ -414,6 +415,7 @@ impl Session {
             return self.reject(state, &Failure::Arity(command.name.to_owned()));
         }
         if state.is_replicated() && self.is_slot_transaction(state, command, args) {
+            state.summarize(&mut self.client, command, args);
             return self.run_at_leader(state, Transaction::single(command, args), args[1], None);
         }
         let sequence = match operation {

@@ -185,7 +185,7 @@ impl Session {
         state.counters.commands += 1;
         state.core.budget().add(WorkBudget::REQUEST + len);
         state.recorder.requests.end(len, reply_bytes, outcome == PartOutcome::Failed);
-        state.recorder.requests.hot_keys.record(token, args[1], reply_bytes.max(len));
+        state.recorder.requests.hot_keys.record(token, args[1], reply_bytes);
         state.log_if_large(RequestSizes { request_bytes: len, reply_bytes }, args, &self.client);
     }
 }

@@ -132,7 +132,10 @@ impl Session {
                 state.core.budget().add_time(started_at.elapsed());
                 return Some(reply);
             }
-            PartKind::Task => self.spawn_task(state, command, &args, reply_position),
+            PartKind::Task => {
+                state.audit(&self.client, command, &args);
+                self.spawn_task(state, command, &args, reply_position);
+            }
             PartKind::Key | PartKind::Atomic => {
                 let token = state.token_key().token(args[command.keys.first]);
                 let args = if matches!(command.run, Run::PerKey(_)) { &args[1..] } else { &args };

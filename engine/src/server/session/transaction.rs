@@ -26,6 +26,7 @@ use crate::server::commands::Handler;
 use crate::server::commands::scope::slot_scope;
 use crate::server::commands::transactions::may_be_queued;
 use crate::server::state::ServerState;
+use crate::telemetry::requests::Family;
 
 /// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
 /// millisecond.
@@ -103,6 +104,7 @@ impl Session {
         if self.client.multi.is_some() {
             self.enqueue(state, command, original, &args);
         } else {
+            state.recorder.requests.assign(Family::of([command].into_iter()));
             let header = RequestHeader { command, ..header };
             self.run_timed(state, header, original, &args, request_bytes);
         }
@@ -371,6 +373,7 @@ impl Session {
         command: &Command,
         args: &[&[u8]],
     ) -> Vec<u8> {
+        state.audit(&self.client, command, args);
         let reply_start = self.replies.buffer().len();
         match (state.shared.handlers[index_of(command)], command.run) {
             (Some(Handler::Session(run) | Handler::Shared(run, _)), _) => {

@@ -1,5 +1,4 @@
-//! Tracks the hottest and the largest keys from the requests of a core's clients, without scanning
-//! the keys.
+//! Tracks the hottest keys from the requests of a core's clients, without scanning the keys.
 //!
 //! On average one request in [`SAMPLED_ONE_IN`] is sampled at random and counted with the
 //! Space-Saving algorithm (Metwally, Agrawal and El Abbadi, "Efficient Computation of Frequent and
@@ -8,12 +7,14 @@
 //! samples is therefore always in the summary. Reports contain only the guaranteed part of each
 //! count.
 //!
-//! Large keys are identified by the size of their requests and replies, so a large key that is
-//! never accessed is not found.
+//! The keys with the largest replies are tracked too, because a shard does not know the sizes of
+//! the strings that it had before a restart.
 
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_core::shard::Key;
+use gridkv_core::shard::indexes::large_keys::LargeKeys;
 
 use crate::telemetry::windows::Windows;
 
@@ -24,10 +25,6 @@ const KEY_COUNT: usize = 64;
 const SAMPLES_MIN: u32 = 3;
 /// How long a summary collects samples, and how long it is then still reported.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Number of large keys tracked.
-const LARGE_COUNT: usize = 64;
-/// Minimum size of a request or reply, in bytes, for its key to count as large.
-pub(crate) const LARGE_BYTES_MIN: usize = 1 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyCount {
@@ -78,17 +75,14 @@ pub(crate) struct HotKey {
     pub(crate) per_second: f64,
 }
 
-/// The hottest keys of one core, estimated from samples, and the largest keys of all its requests.
+/// The hottest keys of one core, estimated from samples, and those with the largest replies.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// Number of requests to skip before the next sample.
     skip_count: u32,
     random: fastrand::Rng,
     windows: Windows<Summary>,
-    /// Keys, each with the size in bytes of its largest request or reply.
-    large: Vec<(Vec<u8>, usize)>,
-    /// The size in bytes that a key needs to enter the list of the largest.
-    large_bytes_min: usize,
+    pub(crate) large: LargeKeys,
 }
 
 impl HotKeys {
@@ -97,17 +91,16 @@ impl HotKeys {
             skip_count: 0,
             random: fastrand::Rng::new(),
             windows: Windows::new(now),
-            large: Vec::new(),
-            large_bytes_min: LARGE_BYTES_MIN,
+            large: LargeKeys::default(),
         }
     }
 
-    /// Records a request for a key. `bytes` is the size of the request or its reply.
+    /// Records a request for a key. `bytes` is the size of its reply.
     #[inline(always)]
     pub(crate) fn record(&mut self, token: Token, key: &[u8], bytes: usize) {
         self.sample(token, || key);
-        if self.is_large(bytes) {
-            self.record_large(key, bytes);
+        if self.large.is_large(bytes) {
+            self.large.record(Key { bytes: key, token }, bytes);
         }
     }
 
@@ -124,8 +117,9 @@ impl HotKeys {
         (0..count / SAMPLED_ONE_IN).for_each(|_| self.windows.current.record(token, key));
     }
 
+    /// Returns true if the next request belongs to the sample.
     #[inline]
-    fn should_sample(&mut self) -> bool {
+    pub(crate) fn should_sample(&mut self) -> bool {
         if self.skip_count > 0 {
             self.skip_count -= 1;
             return false;
@@ -156,41 +150,6 @@ impl HotKeys {
         }
         hot.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
         hot
-    }
-
-    /// Returns true if `bytes` qualifies a key for the list of the largest.
-    #[inline]
-    pub(crate) const fn is_large(&self, bytes: usize) -> bool {
-        bytes >= self.large_bytes_min
-    }
-
-    /// Records a large request or reply of `bytes` bytes for a key.
-    #[cold]
-    pub(crate) fn record_large(&mut self, key: &[u8], bytes: usize) {
-        match self.large.iter_mut().find(|(tracked, _)| tracked == key) {
-            Some((_, largest)) if *largest >= bytes => return,
-            Some((_, largest)) => *largest = bytes,
-            None => self.large.push((key.to_vec(), bytes)),
-        }
-        self.large.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-        self.large.truncate(LARGE_COUNT);
-        // Once the list is full, a key must displace its last entry.
-        if let Some((_, smallest)) = self.large.get(LARGE_COUNT - 1) {
-            self.large_bytes_min = smallest + 1;
-        }
-    }
-
-    /// Returns the largest keys in descending order.
-    pub(crate) fn large(&self) -> &[(Vec<u8>, usize)] {
-        &self.large
-    }
-
-    /// Removes large keys that no longer exist, so that others can take their place.
-    pub(crate) fn remove_large(&mut self, is_deleted: impl Fn(&[u8]) -> bool) {
-        self.large.retain(|(key, _)| !is_deleted(key));
-        if self.large.len() < LARGE_COUNT {
-            self.large_bytes_min = LARGE_BYTES_MIN;
-        }
     }
 }
 
@@ -224,22 +183,5 @@ mod tests {
         hot.rotate(start + 2 * WINDOW);
         hot.rotate(start + 3 * WINDOW);
         assert_eq!(hot.hot(start + 3 * WINDOW), []);
-    }
-
-    #[test]
-    fn largest_keys_are_retained() {
-        let mut keys = HotKeys::new(Instant::now());
-        assert!(!keys.is_large(100));
-        for bytes in (2_000..2_200).chain([5_000, 4_000, 5_000]) {
-            if keys.is_large(bytes) {
-                keys.record_large(bytes.to_string().as_bytes(), bytes);
-            }
-        }
-        assert_eq!(keys.large().len(), LARGE_COUNT);
-        assert_eq!(keys.large()[0], (b"5000".to_vec(), 5_000));
-        assert!(!keys.is_large(2_100));
-        keys.remove_large(|key| key == b"5000");
-        assert_eq!(keys.large()[0].1, 4_000);
-        assert!(keys.is_large(1_500));
     }
 }

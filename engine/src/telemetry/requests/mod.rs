@@ -9,8 +9,9 @@
 //! command and iteration. A request whose reply comes later (from another core, the disk, other
 //! nodes, a task, or after a WAL sync) is timed individually.
 //!
-//! The time that a request spends in a socket while the core is busy is not included; it is bounded
-//! by the [stalls](super::stalls) of the event loop.
+//! A blocking command is timed from the start of its last attempt, so its wait for an element is
+//! not included. The time that a request spends in a socket while the core is busy is not
+//! included either; it is bounded by the [stalls](super::stalls) of the event loop.
 
 pub(crate) mod hot_keys;
 pub(crate) mod redaction;
@@ -18,12 +19,13 @@ pub(crate) mod slowlog;
 
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::table::{all, index_of};
 use gridkv_core::exec::{Command, Flag, Run};
 use hdrhistogram::Histogram;
 
 use self::hot_keys::HotKeys;
-use self::slowlog::Slowlog;
+use self::slowlog::{Slowlog, Summary};
 use super::recorder::Recorder;
 use super::windows::Windows;
 
@@ -38,33 +40,122 @@ const KEY_PREFIX_BYTES: usize = 32;
 /// Sizes are bucketed by their bit length.
 const SIZE_BUCKET_COUNT: usize = 33;
 
+/// A group of requests whose latencies are reported together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Family {
+    Read,
+    Write,
+    Other,
+}
+
+impl Family {
+    const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Other];
+
+    /// Returns the family of commands that run together.
+    pub(crate) fn of<'c>(commands: impl Iterator<Item = &'c Command> + Clone) -> Self {
+        let has = |flag| commands.clone().any(|it| it.has(flag));
+        match () {
+            () if has(Flag::Write) => Self::Write,
+            () if has(Flag::ReadOnly) => Self::Read,
+            () => Self::Other,
+        }
+    }
+}
+
+/// Identifies a latency histogram. A command has one for the family that its flags imply, and one
+/// for each family that a request can be [assigned to](Requests::assign) instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Series(u32);
+
+impl Series {
+    fn count() -> usize {
+        (1 + Family::ALL.len()) * all().len()
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "the table has a few hundred rows")]
+    fn new(command: &Command, family: Option<Family>) -> Self {
+        Self((family.map_or(0, |it| 1 + it as usize) * all().len() + index_of(command)) as u32)
+    }
+
+    const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    fn command(self) -> &'static Command {
+        &all()[self.index() % all().len()]
+    }
+
+    fn family(self) -> Family {
+        let assigned = (self.index() / all().len()).checked_sub(1);
+        assigned.map_or_else(|| Family::of([self.command()].into_iter()), |it| Family::ALL[it])
+    }
+}
+
+/// What the slow log retains of a request while it waits.
+#[derive(Clone, Debug)]
+enum Subject {
+    /// The start of the name of its only key, which may be empty, and the length of that name.
+    Key {
+        prefix: [u8; KEY_PREFIX_BYTES],
+        len: u32,
+        database: Database,
+    },
+    Summary(Summary),
+}
+
 /// A request whose reply is deferred.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestStart {
     /// `None` for all but the first part of a request that was split.
-    pub(crate) command: Option<&'static Command>,
+    series: Option<Series>,
     pub(crate) at: Instant,
-    key_prefix: [u8; KEY_PREFIX_BYTES],
-    key_len: usize,
+    subject: Subject,
 }
 
 impl RequestStart {
-    /// Returns the key, unless it was truncated.
-    pub(crate) fn full_key(&self) -> Option<&[u8]> {
-        self.key_prefix.get(..self.key_len).filter(|key| !key.is_empty())
+    /// Returns false for all but the first part of a request that was split.
+    #[inline]
+    pub(crate) const fn is_counted(&self) -> bool {
+        self.series.is_some()
     }
 
-    /// Returns the key as shown in the slow log.
-    pub(crate) fn key(&self) -> Vec<u8> {
-        slowlog::truncated(&self.key_prefix[..self.key_len.min(KEY_PREFIX_BYTES)], self.key_len)
+    /// Like [`Requests::assign`].
+    pub(crate) fn assign(&mut self, family: Family) {
+        self.series = self.series.map(|it| Series::new(it.command(), Some(family)));
+    }
+
+    /// Returns the stored key, unless it was truncated.
+    pub(crate) fn full_key(&self) -> Option<Vec<u8>> {
+        let Subject::Key { prefix, len, database } = &self.subject else { return None };
+        let has_key = *len > 0 && self.series?.command().keys.first > 0;
+        prefix.get(..*len as usize).filter(|_| has_key).map(|name| database.key(name))
+    }
+
+    /// Returns the request as the slow log shows it.
+    pub(crate) fn summary(&self) -> Summary {
+        let (prefix, len) = match &self.subject {
+            Subject::Summary(summary) => return summary.clone(),
+            Subject::Key { prefix, len, .. } => (prefix, *len as usize),
+        };
+        let name = self.series.map_or("", |it| it.command().name).to_ascii_uppercase();
+        let mut summary: Summary = name.split('|').map(str::as_bytes).collect();
+        if len > 0 {
+            summary.push_truncated(&prefix[..len.min(KEY_PREFIX_BYTES)], len);
+        }
+        summary
+    }
+
+    /// Returns the context of its reply, if that is held until a WAL sync.
+    pub(crate) const fn held(&self) -> HeldRequests {
+        HeldRequests { series: self.series, at: self.at }
     }
 }
 
 /// Requests whose replies are written but held until a WAL sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HeldRequests {
-    /// The index of their command in the command table.
-    command_index: Option<usize>,
+    series: Option<Series>,
     /// The start of the iteration that read them.
     pub(crate) at: Instant,
 }
@@ -129,7 +220,7 @@ impl Sizes {
 /// Statistics of all commands, for one or more cores.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestStats {
-    /// Indexed like the command table. `None` for commands without requests.
+    /// Indexed by [`Series`]. `None` for those without requests.
     commands: Vec<Option<Box<CommandLatency>>>,
     pub(crate) requests: Sizes,
     pub(crate) replies: Sizes,
@@ -138,7 +229,7 @@ pub(crate) struct RequestStats {
 impl RequestStats {
     /// Adds the statistics of another core.
     pub(crate) fn add(&mut self, other: &Self) {
-        self.commands.resize(all().len(), None);
+        self.commands.resize(Series::count(), None);
         for (ours, theirs) in self.commands.iter_mut().zip(&other.commands) {
             if let Some(theirs) = theirs {
                 ours.get_or_insert_with(|| Box::new(CommandLatency::new())).add(theirs);
@@ -149,22 +240,22 @@ impl RequestStats {
     }
 
     /// Iterates over the commands that had requests, in name order.
-    pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &CommandLatency)> {
-        let entries = self.commands.iter().enumerate();
-        entries.filter_map(|(index, latency)| Some((&all()[index], latency.as_deref()?)))
+    pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, CommandLatency)> {
+        all().iter().enumerate().filter_map(|(index, command)| {
+            let mut series = self.commands.iter().skip(index).step_by(all().len()).flatten();
+            let mut total = CommandLatency::clone(series.next()?);
+            series.for_each(|it| total.add(it));
+            Some((command, total))
+        })
     }
 
-    /// Returns the totals for read commands, write commands and all others.
+    /// Returns the totals for reads, writes and all other requests.
     pub(crate) fn families(&self) -> [(&'static str, CommandLatency); 3] {
-        let [mut reads, mut writes, mut others] = std::array::from_fn(|_| CommandLatency::new());
-        for (command, latency) in self.commands() {
-            match command {
-                _ if command.has(Flag::ReadOnly) => reads.add(latency),
-                _ if command.has(Flag::Write) => writes.add(latency),
-                _ => others.add(latency),
-            }
+        let mut totals = ["read", "write", "other"].map(|name| (name, CommandLatency::new()));
+        for (series, latency) in (0..).map(Series).zip(&self.commands) {
+            latency.iter().for_each(|it| totals[series.family() as usize].1.add(it));
         }
-        [("read", reads), ("write", writes), ("other", others)]
+        totals
     }
 }
 
@@ -183,24 +274,28 @@ pub(crate) struct Requests {
     /// The start of the current event loop iteration.
     iteration_start: Instant,
     /// The command of the current request, until its reply is deferred.
-    current: Option<&'static Command>,
-    /// Requests completed in this iteration: their count by command, and the commands with a
+    current: Option<(&'static Command, Series)>,
+    /// Identifies the current request if one key does not. Empty otherwise.
+    pub(crate) summary: Summary,
+    /// Requests completed in this iteration: their count by series, and the series with a
     /// non-zero count.
     counts: Vec<u32>,
-    counted: Vec<usize>,
-    /// Earlier requests whose replies are sent in this iteration: command, start time and count.
-    deferred: Vec<(usize, Instant, u32)>,
+    counted: Vec<Series>,
+    /// Earlier requests whose replies are sent in this iteration, with their start time and count.
+    deferred: Vec<(Series, Instant, u32)>,
 }
 
 impl Requests {
     pub(crate) fn new(now: Instant) -> Self {
+        let commands = vec![None; Series::count()];
         Self {
-            stats: RequestStats { commands: vec![None; all().len()], ..RequestStats::default() },
+            stats: RequestStats { commands, ..RequestStats::default() },
             hot_keys: HotKeys::new(now),
             slowlog: Slowlog::default(),
             iteration_start: now,
             current: None,
-            counts: vec![0; all().len()],
+            summary: Summary::default(),
+            counts: vec![0; Series::count()],
             counted: Vec::new(),
             deferred: Vec::new(),
         }
@@ -213,26 +308,32 @@ impl Requests {
     /// Called when a request starts.
     #[inline]
     pub(crate) fn begin(&mut self, command: &'static Command) {
-        self.current = Some(command);
+        self.current = Some((command, Series::new(command, None)));
+    }
+
+    /// Counts the current request for `family`, whatever the flags of its command are.
+    pub(crate) fn assign(&mut self, family: Family) {
+        self.current = self.current.map(|(it, _)| (it, Series::new(it, Some(family))));
     }
 
     /// Called when the current request has run and written `reply_bytes` of reply.
     #[inline(always)]
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
         self.stats.requests.record(request_bytes);
-        let Some(command) = self.current.take() else { return };
+        self.summary.clear();
+        let Some((_, series)) = self.current.take() else { return };
         self.stats.replies.record(reply_bytes);
-        self.count(command, 1);
+        self.count_series(series, 1);
         if has_failed {
-            self.latency(index_of(command)).failed_count += 1;
+            self.latency(series).failed_count += 1;
         }
     }
 
     /// Counts a deferred request whose reply is an error.
     #[cold]
     pub(crate) fn count_failure(&mut self, start: &RequestStart) {
-        if let Some(command) = start.command {
-            self.latency(index_of(command)).failed_count += 1;
+        if let Some(series) = start.series {
+            self.latency(series).failed_count += 1;
         }
     }
 
@@ -247,24 +348,33 @@ impl Requests {
     /// Counts requests that have completed in the iteration that read them.
     #[inline]
     pub(crate) fn count(&mut self, command: &Command, count: u32) {
-        let index = index_of(command);
-        if self.counts[index] == 0 && count > 0 {
-            self.counted.push(index);
+        self.count_series(Series::new(command, None), count);
+    }
+
+    #[inline]
+    fn count_series(&mut self, series: Series, count: u32) {
+        let total = &mut self.counts[series.index()];
+        if *total == 0 && count > 0 {
+            self.counted.push(series);
         }
-        self.counts[index] += count;
+        *total += count;
     }
 
     /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
-        HeldRequests { command_index: self.current.take().map(index_of), at: self.iteration_start }
+        HeldRequests { series: self.current.take().map(|it| it.1), at: self.iteration_start }
     }
 
     /// Called when the reply to the current request is deferred. `arguments` are those of the
-    /// request or of one of its parts.
+    /// request or of one of its parts, and matter only if it has no summary.
     #[inline(always)]
     pub(crate) fn defer_reply(&mut self, arguments: &[&[u8]]) -> RequestStart {
-        let command = self.current.take();
+        let (command, series) = self.current.take().unzip();
+        let at = self.iteration_start;
+        if !self.summary.is_empty() {
+            return RequestStart { series, at, subject: Subject::Summary(self.summary.clone()) };
+        }
         // The arguments of a command without keys could be anything, including a password.
         let loggable = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
         let index = |it: &Command| match it.run {
@@ -275,46 +385,48 @@ impl Requests {
         };
         let key = loggable.and_then(|it| arguments.get(index(it)));
         let key = key.copied().unwrap_or_default();
-        let (mut key_prefix, len) = ([0; KEY_PREFIX_BYTES], key.len().min(KEY_PREFIX_BYTES));
-        key_prefix[..len].copy_from_slice(&key[..len]);
-        RequestStart { command, at: self.iteration_start, key_prefix, key_len: key.len() }
+        let database = Database::of(key);
+        let name = &key[database.prefix().len()..];
+        let (mut prefix, len) = ([0; KEY_PREFIX_BYTES], name.len().min(KEY_PREFIX_BYTES));
+        prefix[..len].copy_from_slice(&name[..len]);
+        let len = u32::try_from(name.len()).unwrap_or(u32::MAX);
+        RequestStart { series, at, subject: Subject::Key { prefix, len, database } }
     }
 
     /// Called when held replies are released to be sent at the end of this iteration.
     pub(crate) fn release(&mut self, held: HeldRequests, count: u32) {
-        if let Some(index) = held.command_index {
-            self.deferred.push((index, held.at, count));
+        if let Some(series) = held.series {
+            self.deferred.push((series, held.at, count));
         }
     }
 
     /// Called when a deferred reply is complete.
     #[inline(always)]
     pub(crate) fn complete(&mut self, start: &RequestStart, reply_bytes: usize) {
-        if let Some(command) = start.command {
+        if let Some(series) = start.series {
             self.stats.replies.record(reply_bytes);
-            let index = index_of(command);
             match self.deferred.last_mut() {
-                Some((last, at, count)) if (*last, *at) == (index, start.at) => *count += 1,
-                _ => self.deferred.push((index, start.at, 1)),
+                Some((last, at, count)) if (*last, *at) == (series, start.at) => *count += 1,
+                _ => self.deferred.push((series, start.at, 1)),
             }
         }
     }
 
     /// Called when the replies of this iteration have been sent.
     pub(crate) fn end_iteration(&mut self, now: Instant) {
-        while let Some(index) = self.counted.pop() {
-            let count = std::mem::take(&mut self.counts[index]);
+        while let Some(series) = self.counted.pop() {
+            let count = std::mem::take(&mut self.counts[series.index()]);
             let elapsed = now.saturating_duration_since(self.iteration_start);
-            self.latency(index).record(elapsed, u64::from(count));
+            self.latency(series).record(elapsed, u64::from(count));
         }
-        while let Some((index, started_at, count)) = self.deferred.pop() {
+        while let Some((series, started_at, count)) = self.deferred.pop() {
             let elapsed = now.saturating_duration_since(started_at);
-            self.latency(index).record(elapsed, u64::from(count));
+            self.latency(series).record(elapsed, u64::from(count));
         }
     }
 
-    fn latency(&mut self, index: usize) -> &mut CommandLatency {
-        let latency = &mut self.stats.commands[index];
+    fn latency(&mut self, series: Series) -> &mut CommandLatency {
+        let latency = &mut self.stats.commands[series.index()];
         latency.get_or_insert_with(|| Box::new(CommandLatency::new()))
     }
 }
@@ -386,10 +498,11 @@ mod tests {
         let mut requests = Requests::new(Instant::now());
         requests.begin(command("get"));
         let key = [b'k'; 100];
-        let loggable = requests.defer_reply(&[b"GET", &key]).key();
+        let stored = Database::new(2).unwrap().key(&key);
+        let loggable = &requests.defer_reply(&[b"GET", &stored]).summary().words()[1];
         assert!(loggable.starts_with(&key[..KEY_PREFIX_BYTES]));
         assert!(loggable.ends_with(b"(68 more bytes)"));
         requests.begin(command("auth"));
-        assert_eq!(requests.defer_reply(&[b"AUTH", b"secret"]).key(), b"");
+        assert_eq!(requests.defer_reply(&[b"AUTH", b"secret"]).summary().words(), [b"AUTH"]);
     }
 }

@@ -1,11 +1,12 @@
 //! Redacts passwords, scripts, values and message payloads from requests for logging.
 
-use gridkv_core::commands::databases::innermost;
+use gridkv_cluster::model::token::database::name_of;
+use gridkv_core::commands::databases::{innermost, is_anchor};
 use gridkv_core::commands::table::{lookup, resolve};
-use gridkv_core::exec::{Flag, Run};
+use gridkv_core::exec::{Command, Flag, Run};
 
 /// The placeholder for a redacted argument.
-const REDACTED: &[u8] = b"(redacted)";
+pub(crate) const REDACTED: &[u8] = b"(redacted)";
 
 /// Returns the arguments of a request with passwords, scripts, values and message payloads
 /// redacted.
@@ -36,6 +37,28 @@ pub(crate) fn without_secrets<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
         }
         _ => redacted_arguments(arguments),
     }
+}
+
+/// Returns the words that identify a qualified request: its command, the name of its script with the
+/// number of keys, and the names of its keys. `digest` stands for a script that is given as source.
+pub(crate) fn identifying_words<'w>(
+    outer: &Command,
+    arguments: &'w [&'w [u8]],
+    digest: Option<&'w [u8]>,
+) -> impl Iterator<Item = &'w [u8]> + use<'w> {
+    let (start, command) = innermost(outer, arguments).unwrap_or((0, outer));
+    let (wrapper, request) = (&arguments[..start.min(2)], &arguments[start..]);
+    let name = request.iter().take(1 + usize::from(command.name.contains('|')));
+    let script = match request {
+        [_, name, count, keys @ ..] if command.is_script() => {
+            let has_anchor = keys.first().is_some_and(|key| is_anchor(key));
+            Some([digest.unwrap_or(name), if has_anchor { b"0" } else { count }])
+        }
+        _ => None,
+    };
+    let keys = command.key_positions(request).map(move |at| request[at]);
+    let names = keys.filter(|key| !is_anchor(key)).map(name_of);
+    wrapper.iter().chain(name).copied().chain(script.into_iter().flatten()).chain(names)
 }
 
 /// Returns only the command name and the keys of a logged request.

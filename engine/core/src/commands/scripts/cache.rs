@@ -1,7 +1,8 @@
 //! Maps script digests to their sources. A node has one registry, and each core caches its lookups,
 //! so a known script costs neither a lock nor a SHA-1 computation.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -44,12 +45,13 @@ impl ScriptRegistry {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a script from a client of this node.
-    fn add(&self, source: &Arc<[u8]>) {
+    /// Registers a script from a client of this node, and returns its digest.
+    fn add(&self, source: &Arc<[u8]>) -> Vec<u8> {
         let digest = self.insert(source);
         let recent = &mut self.sources().recent;
         recent.truncate(RECENT_COUNT_MAX - 1);
-        recent.push_front(digest);
+        recent.push_front(digest.clone());
+        digest
     }
 
     /// Returns the latest scripts that clients have added since the last call, oldest first.
@@ -87,18 +89,24 @@ impl ScriptRegistry {
 pub struct ScriptCache {
     generation: u64,
     by_digest: BTreeMap<Vec<u8>, Arc<[u8]>>,
-    registered: BTreeSet<Arc<[u8]>>,
+    /// The digests of the scripts that this core has registered.
+    registered: BTreeMap<Arc<[u8]>, Vec<u8>>,
 }
 
 impl ScriptCache {
     /// Registers a script for all cores.
     pub fn add(&mut self, registry: &ScriptRegistry, source: &[u8]) {
         self.invalidate_if_stale(registry);
-        if !self.registered.contains(source) {
+        if !self.registered.contains_key(source) {
             let source = Arc::from(source);
-            registry.add(&source);
-            self.registered.insert(source);
+            let digest = registry.add(&source);
+            self.registered.insert(source, digest);
         }
+    }
+
+    /// Returns the digest of a script, which is computed only if this core has not registered it.
+    pub fn digest_of(&self, source: &[u8]) -> Cow<'_, [u8]> {
+        self.registered.get(source).map_or_else(|| digest(source).into_bytes().into(), Cow::from)
     }
 
     /// Returns the script with this digest, ignoring case, or fails with `NOSCRIPT`.
@@ -138,7 +146,8 @@ mod tests {
         let registry = ScriptRegistry::default();
         let (mut one, mut other) = (ScriptCache::default(), ScriptCache::default());
         let name = digest(b"return 1").to_ascii_uppercase().into_bytes();
-        let evict = |registry: &ScriptRegistry| registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
+        let evict =
+            |registry: &ScriptRegistry| _ = registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
         for remove_scripts in [ScriptRegistry::clear, evict] {
             one.add(&registry, b"return 1");
             assert_eq!(*other.find(&registry, &name).unwrap(), *b"return 1");

@@ -62,6 +62,17 @@ impl Replication {
         Slot::all().filter(|slot| self.leads(slot.first())).count()
     }
 
+    /// Returns the counter and the leader of the latest term that this core has promised for a slot,
+    /// unless its replicas have changed since.
+    pub fn term(&self, slot: Slot) -> Option<(u32, u16)> {
+        match self.slots.status(self.coordinator.view()?, slot.first()).leadership {
+            Leadership::Promised(counter, leader) | Leadership::Serving(counter, leader) => {
+                Some((counter, leader))
+            }
+            Leadership::None | Leadership::Unknown | Leadership::Outdated => None,
+        }
+    }
+
     /// Returns true if this core is the serving leader of the token's slot.
     pub(crate) fn leads(&self, token: Token) -> bool {
         let Some(view) = self.coordinator.view() else { return false };

@@ -12,6 +12,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
 use gridkv_cluster::catalog::Catalog;
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_cluster::{Mutation, WallTime};
 use gridkv_core::types::btree;
@@ -142,10 +143,8 @@ fn to_lines(reports: &[ShardReport]) -> Vec<String> {
             describe_torn_tail(report),
         ));
         lines.extend(report.damages.iter().map(|damage| describe_damage(report.shard, damage)));
-        let keys = report.damaged_keys.iter().map(|key| key.escape_ascii());
-        lines.extend(
-            keys.map(|key| format!("shard {}: damaged collection \"{key}\"", report.shard)),
-        );
+        let keys = report.damaged_keys.iter().map(|key| KeyLabel::of(key));
+        lines.extend(keys.map(|key| format!("shard {}: damaged collection {key}", report.shard)));
     }
     let damage_count: usize = reports.iter().map(ShardReport::damage_count).sum();
     let key_count: u64 = reports.iter().map(|report| report.key_count).sum();
@@ -182,7 +181,8 @@ fn to_json(reports: &[ShardReport]) -> Value {
         json!({ "file": file, "segment": segment, "offset": offset, "bytes": bytes, "what": what })
     };
     let shard = |report: &ShardReport| {
-        let keys = report.damaged_keys.iter().map(|key| key.escape_ascii().to_string());
+        let keys = report.damaged_keys.iter().map(|key| KeyLabel::of(key));
+        let keys = keys.map(|it| json!({ "database": it.database.index(), "key": it.name }));
         json!({
             "shard": report.shard, "segments": report.segment_count,
             "records": report.record_count, "keys": report.key_count,

@@ -24,8 +24,8 @@ const EXIT_DEGRADED: u8 = 1;
 const EXIT_DOWN: u8 = 2;
 
 pub(super) fn command() -> Command {
-    let about = "shows the node's health, members, shards and replication lag (exit status 1 if \
-                 degraded, 2 if down)";
+    let about = "shows the node's health, members, databases, blocked clients and replication lag \
+                 (exit status 1 if degraded, 2 if down)";
     let watch = switch("watch", "refreshes every two seconds until interrupted");
     let ready = switch("ready", "only checks /readyz (exit status 1 if not ready)");
     Command::new("status")
@@ -112,6 +112,7 @@ fn format_status(status: &Value) -> String {
     let rows = |name: &str| items(&status[name]);
     write_summary(&mut out, status);
     if rows("members").is_empty() && status["cluster"].is_null() {
+        write_usage(&mut out, status);
         return out;
     }
     for name in ["node", "cluster", "epoch", "protocol", "replicas"] {
@@ -122,6 +123,7 @@ fn format_status(status: &Value) -> String {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
     write_members(&mut out, rows("members"));
+    write_usage(&mut out, status);
     let select = |name: &str, columns: &[&str]| -> Vec<Vec<String>> {
         let cells = |row: &Value| columns.iter().map(|column| display(&row[*column])).collect();
         rows(name).iter().map(cells).collect()
@@ -145,6 +147,33 @@ fn format_status(status: &Value) -> String {
         write_table(&mut out, &["LAGGING", "CORE", "WRITES", "LOST"], &lag);
     }
     out
+}
+
+/// Writes the databases, and the keys that blocked clients wait for.
+fn write_usage(out: &mut String, status: &Value) {
+    // A standalone node has no leaders or members, which are in the last column.
+    let omitted_count = usize::from(status["cluster"].is_null());
+    let databases = items(&status["databases"]).iter().map(|it| {
+        let is_sharded = it["database"] == 0 && it["leader"].is_null();
+        vec![
+            display(&it["database"]),
+            display(&it["keys"]),
+            it["bytes"].as_u64().map_or_else(|| "-".to_owned(), format_bytes),
+            display(&it["commands_per_second"]),
+            if is_sharded { "per slot".to_owned() } else { display(&it["leader"]) },
+        ]
+    });
+    let headers = ["DATABASE", "KEYS", "SIZE", "REQUESTS/S", "LEADER"];
+    write_table(out, &headers[..headers.len() - omitted_count], &databases.collect::<Vec<_>>());
+    let Some(count) = status["blocked_clients"].as_u64().filter(|it| *it > 0) else { return };
+    let _ = write!(out, "\n{count} blocked client{}", if count == 1 { "" } else { "s" });
+    let awaited = items(&status["awaited_keys"]).iter().map(|it| {
+        let members: Vec<String> = items(&it["members"]).iter().map(display).collect();
+        let cells = ["database", "key", "clients"].map(|name| display(&it[name]));
+        cells.into_iter().chain([members.join(", ")]).collect()
+    });
+    let headers = ["DATABASE", "WAITING FOR KEY", "CLIENTS", "CONNECTED TO"];
+    write_table(out, &headers[..headers.len() - omitted_count], &awaited.collect::<Vec<_>>());
 }
 
 /// Writes the topology changes in progress and related advice.

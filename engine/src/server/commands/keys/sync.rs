@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::model::token::database::name_of;
+use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_cluster::wire::call::ExportedKey;
 use gridkv_core::commands::rdb::{
     EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Value, Writer, encode_entry, read_part,
@@ -153,8 +153,7 @@ async fn read(call: &TaskCall, key: &[u8], bytes_max: usize) -> Result<Option<Ve
             Err(failure) => Ok(Err(failure)),
         };
     let result: Result<_, Error> = call.handle.on_owner(Access::Read, key.to_vec(), encode).await;
-    let describe =
-        |failure| Failure::Text(format!("{failure} (key \"{}\")", name_of(key).escape_ascii()));
+    let describe = |failure| Failure::Text(format!("{failure} (key {})", KeyLabel::of(key)));
     result.map_err(Failure::from).flatten().map_err(describe)
 }
 
