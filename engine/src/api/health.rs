@@ -36,6 +36,8 @@ pub struct Health {
     /// True if [`Health::unready`] lists only failures of other members, and this node still serves
     /// some requests. Clients would gain nothing by avoiding it.
     pub is_partly_available: bool,
+    /// The number of slots, of 16,384, that lack a quorum of reachable replicas with working disks.
+    pub unavailable_slot_count: u16,
     /// Problems that do not prevent serving requests, such as unreachable members,
     /// under-replication or a full disk. Checked only if [`Health::unready`] is empty.
     pub degraded: Vec<String>,
@@ -168,6 +170,7 @@ impl Handle {
             None => ClusterProblems::default(),
         };
         let unreachable_count = cores.iter().map(CoreHealth::unreachable_count).sum();
+        health.unavailable_slot_count = cluster.unwritable_count.max(unreachable_count);
         if let Some(outage) = describe_outage(unreachable_count, cluster.unwritable_count) {
             health.is_partly_available = is_sound
                 && unreachable_count < SLOT_COUNT

@@ -8,9 +8,12 @@ use gridkv_core::commands::acl::denied::Reason;
 use gridkv_core::error::Error;
 
 use super::commands::reports::latency::request_stats;
+use super::driver::ServerCore;
 use crate::api::handle::Handle;
-use crate::api::health::HealthVerdict;
+use crate::api::health::{Health, HealthVerdict};
 use crate::api::metrics::{metric, seconds, write_header};
+use crate::backup::snapshot::Snapshots;
+use crate::runtime::node::CONTROL_CORE;
 use crate::peers::status::{MetricRow, PeerStatus, Status};
 use crate::telemetry::requests::{RequestStats, Sizes};
 
@@ -19,13 +22,41 @@ pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
     let mut text = String::new();
     write_security(&mut text, handle);
     write_request_histograms(&mut text, &request_stats(handle).await?);
+    let health = handle.health().await?;
+    write_health(&mut text, &health);
+    write_capacity(&mut text, handle).await;
     if handle.is_replicated()
         && let Ok(status) = Status::collect(handle).await
     {
-        let verdict = handle.health().await?.verdict();
-        write_cluster(&mut text, &status, verdict != HealthVerdict::Down);
+        write_cluster(&mut text, &status, &health);
     }
     Ok(text)
+}
+
+fn write_health(out: &mut String, health: &Health) {
+    let verdict = match health.verdict() {
+        HealthVerdict::Ok => 0,
+        HealthVerdict::Degraded => 1,
+        HealthVerdict::Down => 2,
+    };
+    metric(out, "health", "gauge", "0 if the node is OK, 1 if degraded, 2 if down.", verdict);
+    let help = "1 while writes are rejected for lack of memory, disk space or working disks.";
+    metric(out, "writes_refused", "gauge", help, u8::from(health.writes_refused.is_some()));
+}
+
+/// Writes the limits of memory and disk.
+async fn write_capacity(out: &mut String, handle: &Handle) {
+    let limit = |host: &mut ServerCore| host.state.settings.max_memory;
+    // The other metrics are still useful if that core has stopped.
+    if let Ok(limit) = handle.caller().on_core(CONTROL_CORE, limit).await {
+        let help = "Limit on the memory of records and index; 0 if there is none.";
+        metric(out, "max_memory_bytes", "gauge", help, limit.unwrap_or(0));
+    }
+    if let Some(space) = Snapshots::of(handle.node()).disk_space() {
+        let help = "Free space on the file system of the data directory.";
+        metric(out, "disk_free_bytes", "gauge", help, space.free_bytes);
+        metric(out, "disk_total_bytes", "gauge", "Size of that file system.", space.total_bytes);
+    }
 }
 
 /// Writes the counts of denied requests and the expiry time of the TLS certificate.
@@ -44,9 +75,12 @@ fn write_security(out: &mut String, handle: &Handle) {
 }
 
 /// Writes this node's view of the cluster metrics.
-fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
+fn write_cluster(out: &mut String, status: &Status, health: &Health) {
+    let is_serving = health.verdict() != HealthVerdict::Down;
     let help = "1 if all keys are available at quorum.";
     metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
+    let help = "Slots without a quorum of reachable replicas with working disks.";
+    metric(out, "cluster_unavailable_slots", "gauge", help, health.unavailable_slot_count);
     for MetricRow { name, kind, help, value } in status.metric_rows() {
         metric(out, &format!("cluster_{name}"), kind, help, value);
     }
