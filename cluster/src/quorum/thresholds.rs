@@ -62,7 +62,7 @@ impl QuorumConfig {
         acks_min: usize,
         is_reachable: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let is_met = |nodes: &mut dyn Iterator<Item = NodeId>| {
+        let is_met = |nodes: &mut dyn Iterator<Item = NodeId>, acks_min| {
             let (mut len, mut reachable_count) = (0, 0);
             for node in nodes {
                 len += 1;
@@ -70,9 +70,15 @@ impl QuorumConfig {
             }
             reachable_count >= self.write_size(len, acks_min).max(self.read_size(len))
         };
-        is_met(&mut set.current().iter().copied())
-            && (!set.is_migrating() || is_met(&mut set.next()))
+        is_met(&mut set.current().iter().copied(), current_acks_min(set, acks_min))
+            && (!set.is_migrating() || is_met(&mut set.next(), acks_min))
     }
+}
+
+/// Returns the part of `acks_min` that the current set must provide. While a slot grows from fewer
+/// replicas than that, the next set provides the minimum, so writes need not wait for the backfill.
+fn current_acks_min(set: &ReplicaSet, acks_min: usize) -> usize {
+    if set.is_migrating() { acks_min.min(set.current().len()) } else { acks_min }
 }
 
 impl JointQuorum {
@@ -83,12 +89,12 @@ impl JointQuorum {
 
     /// Returns the quorum for a write or a consensus round.
     pub(super) fn for_write(level: Level, set: &ReplicaSet, policy: QuorumPolicy) -> Self {
-        Self::joint(set, |len| match level {
+        Self::joint(set, policy, |len, acks_min| match level {
             Level::One => 1,
-            Level::Quorum => policy.quorums.write_size(len, policy.acks_min),
+            Level::Quorum => policy.quorums.write_size(len, acks_min),
             Level::Count(count) => usize::from(count),
-            Level::All => len.max(policy.acks_min),
-            Level::Linearizable => majority(len).max(policy.acks_min),
+            Level::All => len.max(acks_min),
+            Level::Linearizable => majority(len).max(acks_min),
         })
     }
 
@@ -97,15 +103,20 @@ impl JointQuorum {
     pub(super) fn for_read(level: Level, set: &ReplicaSet, policy: QuorumPolicy) -> Self {
         match level {
             Level::One => Self::stable(1),
-            Level::Quorum => Self::joint(set, |len| policy.quorums.read_size(len)),
-            Level::All => Self::joint(set, |len| len),
+            Level::Quorum => Self::joint(set, policy, |len, _| policy.quorums.read_size(len)),
+            Level::All => Self::joint(set, policy, |len, _| len),
             Level::Count(_) | Level::Linearizable => Self::for_write(level, set, policy),
         }
     }
 
-    fn joint(set: &ReplicaSet, needed: impl Fn(usize) -> usize) -> Self {
-        let current = needed(set.current().len());
-        let next = if set.is_migrating() { needed(set.next().count()) } else { 0 };
+    /// `needed` receives the size of a set, and the minimum number of its acknowledgements.
+    fn joint(
+        set: &ReplicaSet,
+        policy: QuorumPolicy,
+        needed: impl Fn(usize, usize) -> usize,
+    ) -> Self {
+        let current = needed(set.current().len(), current_acks_min(set, policy.acks_min));
+        let next = if set.is_migrating() { needed(set.next().count(), policy.acks_min) } else { 0 };
         assert!(current > 0, "a quorum has a replica");
         assert_eq!(next > 0, set.is_migrating());
         Self { current, next }
@@ -152,6 +163,19 @@ mod tests {
         assert_eq!(JointQuorum::for_read(Level::Quorum, &single, POLICY), JointQuorum::stable(1));
         let alone = QuorumPolicy { acks_min: 1, ..POLICY };
         assert_eq!(JointQuorum::for_write(Level::Quorum, &single, alone), JointQuorum::stable(1));
+    }
+
+    #[test]
+    fn joining_replica_counts_towards_write_minimum() {
+        let growing = set(&[1], &[1, 2]);
+        for level in [Level::Quorum, Level::All, Level::Linearizable] {
+            let both = JointQuorum { current: 1, next: 2 };
+            assert_eq!(JointQuorum::for_write(level, &growing, POLICY), both, "{level:?}");
+        }
+        let is_served =
+            |min, up: &[u16]| MAJORITIES.are_reachable(&growing, min, |it| up.contains(&it.0));
+        assert!(is_served(2, &[1, 2]));
+        assert!(!is_served(2, &[1]) && !is_served(2, &[2]) && !is_served(3, &[1, 2]));
     }
 
     #[test]

@@ -275,3 +275,27 @@ fn tombstones_are_collected_once_all_know_them() {
         assert_eq!(member.connect_at("one").pipeline(reads), vec![Value::Null; 600]);
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn converted_node_accepts_writes_during_the_copy() {
+    let mut cluster = Cluster::new(2, &Spec::file().with_long_timeout());
+    // At this rate, the copy takes over five minutes.
+    cluster.members[1].set("--repair-bandwidth", "64KiB");
+    let mut alone = ServerProcess::on_disk(&cluster.members[0].data, "--cores 1");
+    let value = "x".repeat(10_000);
+    let writes = (0..2_000).map(|key| format!("SET old:{key} {value}"));
+    assert_eq!(alone.connect().pipeline(writes), vec![ok(); 2_000]);
+    assert!(alone.terminate().success());
+
+    cluster.members[0].start();
+    cluster.members[0].connect().assert_error("SET early 1", "NOQUORUM");
+    cluster.members[1].start();
+    cluster.wait_until_ready();
+    let mut client = cluster.members[0].connect();
+    let writes =
+        (0..50).flat_map(|key| [format!("SET plain:{key} 1"), format!("INCR count:{key}")]);
+    let expected: Vec<Value> = (0..50).flat_map(|_| [ok(), Value::Integer(1)]).collect();
+    assert_eq!(client.pipeline(writes), expected);
+    assert!(cluster.members[0].status()["migrating_slots"].as_u64() > Some(8_192));
+}
