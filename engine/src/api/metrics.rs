@@ -37,6 +37,7 @@ impl Totals {
             if let Some(stats) = &core.log {
                 all.log.get_or_insert_with(LogStats::default).add(stats);
             }
+            all.memory_full_count += core.memory_full_count;
             all.client_count += core.client_count;
             all.subscriber_count += core.subscriber_count;
             all.tracking_client_count += core.tracking_client_count;
@@ -107,8 +108,8 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     gauge("client_memory_bytes", "Memory used by client buffers.", totals.all.client_bytes);
     gauge("waiting_bytes", "Memory used by waiting requests.", totals.all.waiting_bytes);
     gauge("unread_bytes", "Bytes of replies not yet read.", totals.all.unread_bytes);
-    let stopped_count = handle.stopped_cores().len() as u64;
-    gauge("cores_stopped", "Cores that have stopped after a panic.", stopped_count);
+    let help = "Shards that reject writes at the memory limit.";
+    gauge("memory_full_shards", help, totals.all.memory_full_count);
     metric(&mut out, "uptime_seconds", "gauge", "Time since startup.", uptime);
     write_counters(&mut out, totals);
     if let Some(log) = &totals.all.log {
@@ -156,6 +157,11 @@ fn write_counters(out: &mut String, totals: &Totals) {
     counter("evicted_total", "Records evicted to free memory.", store.evicted_count);
     counter("loop_iterations_total", "Event loop iterations.", counters.iteration_count);
     counter("sleeps_total", "Times a core went to sleep.", counters.sleeps);
+    // Zeros are included, because a rate does not see the increment that creates a series.
+    write_header(out, "error_replies_total", "counter", "Error replies, by code.");
+    for (code, count) in counters.errors.by_code() {
+        let _ = writeln!(out, "gridkv_error_replies_total{{code=\"{code}\"}} {count}");
+    }
 }
 
 fn write_backups(out: &mut String, node: &Node) {

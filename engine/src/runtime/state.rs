@@ -61,6 +61,8 @@ pub(crate) struct CoreMetrics {
     pub(crate) store: Stats,
     /// `None` if the stores have no WAL.
     pub(crate) log: Option<LogStats>,
+    /// The number of shards that reject writes at their memory limit.
+    pub(crate) memory_full_count: u64,
     pub(crate) client_count: u64,
     /// The number of subscribed clients.
     pub(crate) subscriber_count: usize,
@@ -100,6 +102,8 @@ impl CoreState {
             per_second: self.recorder.per_second(),
             store,
             log,
+            memory_full_count: self.core.shards.iter().filter(|it| it.is_out_of_memory()).count()
+                as u64,
             waiting_bytes: self.core.waiting_bytes() as u64,
             copied_bytes: self.core.copied_bytes() as u64,
             longest: self.recorder.stalls.longest(),

@@ -13,8 +13,8 @@ use crate::api::handle::Handle;
 use crate::api::health::{Health, HealthVerdict};
 use crate::api::metrics::{metric, seconds, write_header};
 use crate::backup::snapshot::Snapshots;
-use crate::runtime::node::CONTROL_CORE;
 use crate::peers::status::{MetricRow, PeerStatus, Status};
+use crate::runtime::node::CONTROL_CORE;
 use crate::telemetry::requests::{RequestStats, Sizes};
 
 /// Returns the metrics in the Prometheus text format.
@@ -24,7 +24,7 @@ pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
     write_request_histograms(&mut text, &request_stats(handle).await?);
     let health = handle.health().await?;
     write_health(&mut text, &health);
-    write_capacity(&mut text, handle).await;
+    write_capacity(&mut text, handle).await?;
     if handle.is_replicated()
         && let Ok(status) = Status::collect(handle).await
     {
@@ -40,23 +40,20 @@ fn write_health(out: &mut String, health: &Health) {
         HealthVerdict::Down => 2,
     };
     metric(out, "health", "gauge", "0 if the node is OK, 1 if degraded, 2 if down.", verdict);
-    let help = "1 while writes are rejected for lack of memory, disk space or working disks.";
-    metric(out, "writes_refused", "gauge", help, u8::from(health.writes_refused.is_some()));
 }
 
 /// Writes the limits of memory and disk.
-async fn write_capacity(out: &mut String, handle: &Handle) {
+async fn write_capacity(out: &mut String, handle: &Handle) -> Result<(), Error> {
     let limit = |host: &mut ServerCore| host.state.settings.max_memory;
-    // The other metrics are still useful if that core has stopped.
-    if let Ok(limit) = handle.caller().on_core(CONTROL_CORE, limit).await {
-        let help = "Limit on the memory of records and index; 0 if there is none.";
-        metric(out, "max_memory_bytes", "gauge", help, limit.unwrap_or(0));
-    }
+    let limit = handle.caller().on_core(CONTROL_CORE, limit).await?;
+    let help = "Limit on the memory of records and index; 0 if there is none.";
+    metric(out, "max_memory_bytes", "gauge", help, limit.unwrap_or(0));
     if let Some(space) = Snapshots::of(handle.node()).disk_space() {
         let help = "Free space on the file system of the data directory.";
         metric(out, "disk_free_bytes", "gauge", help, space.free_bytes);
         metric(out, "disk_total_bytes", "gauge", "Size of that file system.", space.total_bytes);
     }
+    Ok(())
 }
 
 /// Writes the counts of denied requests and the expiry time of the TLS certificate.

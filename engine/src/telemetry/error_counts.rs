@@ -39,6 +39,11 @@ impl ErrorCounts {
         self.total += other.total;
         self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
     }
+
+    /// Returns all codes, with their counts.
+    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        CODES.into_iter().zip(self.counts)
+    }
 }
 
 #[cfg(feature = "node")]
@@ -57,10 +62,5 @@ impl ErrorCounts {
         if let Some(text) = reply.strip_prefix(b"-") {
             self.count(text);
         }
-    }
-
-    /// Returns the codes that have occurred, with their counts.
-    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        CODES.into_iter().zip(self.counts).filter(|(_, count)| *count > 0)
     }
 }

@@ -83,7 +83,7 @@ fn metrics(text: &mut String, page: &str) {
 
 #[test]
 fn reference_has_all_options_commands_and_metrics() {
-    let mut cluster = Cluster::start(1, &Spec::memory());
+    let mut cluster = Cluster::start(1, &Spec::file());
     let member = &mut cluster.members[0];
     let mut text = "# Reference\n\nAll options, commands and metrics of a cluster node. A test generates this file \
                     from the server itself.\nSet an option as a flag (`--max-clients`), an environment variable \

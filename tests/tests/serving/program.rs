@@ -192,9 +192,7 @@ fn admin_port_serves_health_readiness_and_metrics() {
     assert_eq!(program.http_get("/nothing").0, 404);
     let (status, metrics) = program.http_get("/metrics");
     assert_eq!(status, 200);
-    for name in
-        ["gridkv_keys 1", "gridkv_clients 1", "gridkv_hits_total 1", "gridkv_cores_stopped 0"]
-    {
+    for name in ["gridkv_keys 1", "gridkv_clients 1", "gridkv_hits_total 1", "gridkv_health 0"] {
         assert!(metrics.lines().any(|line| line == name), "{name}: {metrics}");
     }
     assert!(!metrics.contains("core=\""), "no series of each core unless asked for");
