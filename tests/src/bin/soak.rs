@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use gridkv_tests::process::{eprint_line, interrupt_flag, print_line};
 use gridkv_tests::soak::{Options, fault_names, run};
 
@@ -43,6 +43,8 @@ fn command() -> Command {
     let node =
         option("node", "OPTIONS", "extra node options, such as '--transport quic --storage lsm'");
     let out = option("out", "DIR", "keep logs and samples in DIR, even if the run passes");
+    let backlog = option("backlog", "JOBS", "keep this many jobs of 1 KB in three more queues");
+    let defaults = "use the server's default buffers, log files, timeouts and repair interval";
     Command::new("soak")
         .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
         .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Without them, select other faults with --faults.")
@@ -51,6 +53,8 @@ fn command() -> Command {
         .arg(time("fault-every", "time between faults", "1min"))
         .arg(time("check-every", "time between full checks; there is one at the end", "1h"))
         .arg(time("pause", "pause of each writer between requests", "10ms"))
+        .arg(backlog.value_parser(value_parser!(usize)))
+        .arg(Arg::new("defaults").long("defaults").action(ArgAction::SetTrue).help(defaults))
         .arg(seed.value_parser(value_parser!(u64)))
         .arg(faults.value_parser(fault_names()))
         .arg(node.allow_hyphen_values(true).value_parser(parse_pairs))
@@ -85,6 +89,8 @@ fn options(matches: &ArgMatches, out: PathBuf) -> Options {
         pause: time("pause"),
         seed: matches.get_one("seed").copied().unwrap_or_else(|| fastrand::u64(..)),
         faults,
+        backlog: matches.get_one("backlog").copied().unwrap_or(0),
+        uses_defaults: matches.get_flag("defaults"),
         node_options: matches.get_one("node").cloned().unwrap_or_default(),
         out,
     }

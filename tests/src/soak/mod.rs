@@ -79,6 +79,10 @@ pub struct Options {
     pub seed: u64,
     /// The faults to inject, from [`fault_names`].
     pub faults: Vec<String>,
+    /// The number of jobs that wait in each of three additional queues; 0 for no such queues.
+    pub backlog: usize,
+    /// True if the nodes keep their default options, instead of small buffers and frequent repair.
+    pub uses_defaults: bool,
     /// Node options and their values, which override the soak test's defaults.
     pub node_options: Vec<(String, String)>,
     /// The directory for node logs and samples.
@@ -123,7 +127,12 @@ pub fn run(
         |number: u16| Listener::new(number, testbed.endpoints(number.into()), rng.fork());
     let numbers = WRITER_COUNT..WRITER_COUNT + LISTENER_COUNT;
     let mut listeners: Vec<Listener> = numbers.map(listener).collect();
-    let queues = Queue::create_all(&monitor, &mut FailoverClient::new(testbed.endpoints(0), None))?;
+    let mut client = FailoverClient::new(testbed.endpoints(0), None);
+    let mut queues = Queue::create_all(&monitor, &mut client, 0)?;
+    if options.backlog > 0 {
+        queues.extend(Queue::create_all(&monitor, &mut client, options.backlog)?);
+    }
+    drop(client);
     let started_at = Instant::now();
     let mut soak = Soak {
         options,
@@ -209,6 +218,7 @@ impl Soak<'_> {
                         FailoverClient::new(self.testbed.endpoints(index + number), None);
                     let mut step = move || match number {
                         0 => queue.produce(monitor, &mut client),
+                        _ if queue.lacks_backlog() => Ok(()),
                         _ => queue.consume(monitor, &mut client, number).map(drop),
                     };
                     let pause = if number == 0 { PRODUCER_PAUSE } else { options.pause };

@@ -8,6 +8,9 @@
 //!
 //! No job may be delivered twice, or after it was rejected. Each consumer receives acknowledged jobs
 //! in order. Every acknowledged job is delivered, except one for each pop with an unknown outcome.
+//!
+//! The consumers of a queue with a *backlog* take only the jobs that exceed it. With a small cache,
+//! they therefore read every job from disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,6 +20,11 @@ use gridkv_core::resp::Value;
 use super::monitor::Monitor;
 use crate::client::flatten;
 use crate::cluster::failover::{CallOutcome, FailoverClient};
+
+/// The size of a job in a queue with a backlog.
+const PADDING_BYTES: usize = 1_000;
+/// The number of jobs that a producer adds without a pause while the backlog is incomplete.
+const BURST_COUNT: usize = 50;
 
 /// The commands of a queue. `JOB` stands for a job's number, and `ID` for its stream ID.
 #[derive(Debug)]
@@ -113,6 +121,8 @@ impl Ledger {
 #[derive(Debug)]
 pub(super) struct Queue {
     commands: &'static Commands,
+    /// The number of jobs to keep waiting.
+    backlog: usize,
     ledger: Mutex<Ledger>,
 }
 
@@ -121,14 +131,34 @@ impl Queue {
     pub(super) fn create_all(
         monitor: &Monitor,
         client: &mut FailoverClient,
+        backlog: usize,
     ) -> Result<Vec<Self>, String> {
-        for line in QUEUES.iter().filter_map(|it| it.create) {
-            monitor.wait_for(line, || match client.try_call_ok(&split(line)) {
+        let queues =
+            QUEUES.iter().map(|commands| Self { commands, backlog, ledger: Mutex::default() });
+        let queues: Vec<Self> = queues.collect();
+        for line in queues.iter().filter_map(|it| Some(it.expand(it.commands.create?, 0))) {
+            monitor.wait_for(&line, || match client.try_call_ok(&split(&line)) {
                 Err(error) if !error.contains("BUSYGROUP") => Err(error),
                 _ => Ok(()),
             })?;
         }
-        Ok(QUEUES.iter().map(|commands| Self { commands, ledger: Mutex::default() }).collect())
+        Ok(queues)
+    }
+
+    /// Fills in this queue's keys and a job.
+    fn expand(&self, line: &str, job: u64) -> String {
+        let line = match self.backlog {
+            0 => line.to_owned(),
+            _ => line
+                .replace("shared:", "shared:backlog:")
+                .replace("#JOB", &format!("#JOB{}", "x".repeat(PADDING_BYTES))),
+        };
+        line.replace("JOB", &job.to_string())
+    }
+
+    /// Returns true if consumers should wait for more jobs.
+    pub(super) fn lacks_backlog(&self) -> bool {
+        self.ledger().undelivered.len() < self.backlog
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -139,16 +169,22 @@ impl Queue {
         result.map_err(|error| format!("{}: {error}", self.commands.name))
     }
 
-    /// Adds a job.
+    /// Adds a job, or several while the backlog is incomplete.
     pub(super) fn produce(
         &self,
         monitor: &Monitor,
         client: &mut FailoverClient,
     ) -> Result<(), String> {
-        let job = self.ledger().start_add();
-        let line = self.commands.add.replace("JOB", &job.to_string());
-        let outcome = monitor.request(client, self.commands.name, &[split(&line)])?;
-        self.with_name(self.ledger().finish_add(job, &outcome))
+        for _ in 0..BURST_COUNT {
+            let job = self.ledger().start_add();
+            let line = self.expand(self.commands.add, job);
+            let outcome = monitor.request(client, self.commands.name, &[split(&line)])?;
+            self.with_name(self.ledger().finish_add(job, &outcome))?;
+            if !self.lacks_backlog() || !matches!(outcome, CallOutcome::Value(_)) {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Waits for a job and finishes it. Returns `true` if the wait timed out.
@@ -158,7 +194,8 @@ impl Queue {
         client: &mut FailoverClient,
         consumer: usize,
     ) -> Result<bool, String> {
-        let outcome = monitor.record("blocking reads", client.call(&split(self.commands.take)))?;
+        let take = self.expand(self.commands.take, 0);
+        let outcome = monitor.record("blocking reads", client.call(&split(&take)))?;
         self.ledger().unknown_pop_count += usize::from(matches!(outcome, CallOutcome::Unknown(_)));
         let CallOutcome::Value(reply) = outcome else { return Ok(false) };
         if reply == Value::Null {
@@ -169,7 +206,7 @@ impl Queue {
         self.with_name(self.ledger().deliver(consumer, job))?;
         let id = reply.split(' ').nth(1).unwrap_or_default();
         for line in self.commands.finish {
-            let line = line.replace("JOB", &job.to_string()).replace("ID", id);
+            let line = self.expand(line, job).replace("ID", id);
             let outcome = monitor.request(client, self.commands.name, &[split(&line)])?;
             if matches!(&outcome, CallOutcome::Value(count) if *count != Value::Integer(1)) {
                 return Err(format!("`{line}` returned {outcome:?}"));
@@ -196,7 +233,7 @@ impl Queue {
             }
         })??;
         let list = |line| {
-            monitor.wait_for(line, || match client.call(&split(line)) {
+            monitor.wait_for(line, || match client.call(&split(&self.expand(line, 0))) {
                 CallOutcome::Value(reply) => Ok(jobs_in(&flatten(&reply)).collect()),
                 CallOutcome::Refused(error) | CallOutcome::Unknown(error) => Err(error),
             })
@@ -211,7 +248,7 @@ fn split(line: &str) -> Vec<&str> {
 }
 
 fn jobs_in(reply: &str) -> impl Iterator<Item = u64> {
-    reply.split(' ').filter_map(|word| word.strip_prefix('#')?.parse().ok())
+    reply.split(' ').filter_map(|word| word.strip_prefix('#')?.trim_end_matches('x').parse().ok())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! Latencies are fitted and reported but never fail a run, because they depend as much on the
 //! machine as on the server.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -28,11 +29,14 @@ const fn counter_allowance(noise: f64) -> Option<Allowance> {
 }
 
 /// The columns of a sample. Those without a rule are not checked for leaks.
-const METRICS: [(&str, Option<Allowance>); 12] = [
+const METRICS: [(&str, Option<Allowance>); 14] = [
     ("data, MiB", None),
     ("resident memory, MiB", Some(MEMORY)),
     ("accounted memory, MiB", Some(MEMORY)),
-    ("descriptors", counter_allowance(4.0)),
+    ("sockets", counter_allowance(4.0)),
+    // Each log file is open, so their number follows the disk usage, which has its own rule.
+    ("open log files", None),
+    ("other descriptors", counter_allowance(2.0)),
     ("threads", counter_allowance(3.0)),
     ("disk, MiB", Some(DISK)),
     ("tombstones", TOMBSTONES),
@@ -40,7 +44,7 @@ const METRICS: [(&str, Option<Allowance>); 12] = [
     ("tombstones of the others", TOMBSTONES),
     ("latency p50, ms", None),
     ("latency p99, ms", None),
-    ("longest turn, ms", None),
+    ("longest iteration, ms", None),
 ];
 
 /// All samples so far. Each is also written to a file as one line.
@@ -77,11 +81,14 @@ impl Samples {
         };
         let anchor = testbed.member(ANCHOR);
         let (_, page) = anchor.program().http_get("/metrics");
+        let [socket_count, log_count, other_count] = descriptor_counts(anchor)?;
         let row = [
             max_metric(&page, "gridkv_payload_bytes ")? / MIB,
             anchor.program().resident_bytes() as f64 / MIB,
             max_metric(&page, "gridkv_used_memory_bytes ")? / MIB,
-            proc_entry_count(anchor, "fd")?,
+            socket_count,
+            log_count,
+            other_count,
             proc_entry_count(anchor, "task")?,
             disk_bytes(&anchor.data) as f64 / MIB,
             max_metric(&page, "gridkv_tombstones ")?,
@@ -148,6 +155,21 @@ fn max_metric(page: &str, prefix: &str) -> Result<f64, String> {
     let lines = page.lines().filter(|line| line.starts_with(prefix));
     let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
     values.reduce(f64::max).ok_or_else(|| format!("the metrics have no {prefix}"))
+}
+
+/// Counts the descriptors of sockets, of existing files under the data directory, and all others.
+/// A file counts once, so further descriptors and those of deleted files are among the others.
+fn descriptor_counts(member: &mut Member) -> Result<[f64; 3], String> {
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", member.program().id()));
+    let entries = entries.map_err(|error| format!("{}: {error}", member.name))?;
+    let (mut counts, mut files) = ([0.0; 3], BTreeSet::new());
+    // A descriptor may be closed during the scan.
+    for target in entries.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok()) {
+        let is_socket = target.to_string_lossy().starts_with("socket:");
+        let is_log = target.starts_with(&member.data) && target.is_file() && files.insert(target);
+        counts[if is_socket { 0 } else { 2 - usize::from(is_log) }] += 1.0;
+    }
+    Ok(counts)
 }
 
 fn proc_entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {

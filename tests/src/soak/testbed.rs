@@ -22,10 +22,11 @@ use crate::network::Network;
 pub(super) const ANCHOR: usize = 0;
 const SITE_COUNT: u8 = 4;
 
+/// The listeners need the events, and the nodes share the CPUs.
+const ARGUMENTS: &str = "--keyspace-events KA --pinned false";
 /// Small buffers and frequent repair ensure that all buffers fill up and tombstones are collected
 /// within minutes.
-const ARGUMENTS: &str =
-    "--sync-log 1MiB --change-log 2MiB --keyspace-events KA --repair-interval 10s --pinned false";
+const STRESS_ARGUMENTS: &str = "--sync-log 1MiB --change-log 2MiB --repair-interval 10s";
 
 /// The test environment. Field order matters: nodes must be dropped before the resources that they
 /// run on.
@@ -73,8 +74,17 @@ impl Testbed {
             std::fs::create_dir_all(&mount_point).map_err(|error| error.to_string())?;
             let (disk, clock) =
                 (Disk::mount(&mount_point), FakeClock::new(directory.join("clock")));
-            let spec = Spec::file().with(ARGUMENTS);
+            let spec = if options.uses_defaults {
+                Spec::default()
+            } else {
+                Spec::file().with(STRESS_ARGUMENTS)
+            };
+            let spec = spec.with(ARGUMENTS);
             let mut member = Member::new("unnamed", None, mount_point.join("data"), &spec);
+            if options.uses_defaults {
+                member.unset("--request-timeout");
+                member.set("--storage", "file");
+            }
             member.wrapper = clock.as_ref().map(FakeClock::wrapper).unwrap_or_default();
             if let Ok(network) = &mut network {
                 network.attach(&mut member, index)?;
