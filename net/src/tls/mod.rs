@@ -23,7 +23,7 @@ use x509_parser::prelude::FromDer;
 pub use self::nodes::NodeTls;
 #[cfg(feature = "quic")]
 pub(crate) use self::nodes::quic_peer_key;
-pub use self::stream::{ClientFiles, Stream, connect};
+pub use self::stream::{ClientFiles, ClientProblem, Stream, connect};
 
 /// Interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

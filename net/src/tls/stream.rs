@@ -8,7 +8,10 @@ use std::time::Instant;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, StreamOwned};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
+    ServerConnection, StreamOwned,
+};
 
 use super::{Identity, file_error, load_certificates};
 
@@ -72,6 +75,35 @@ pub fn connect(host: &str, socket: TcpStream, files: &ClientFiles) -> Result<Str
     let connection =
         ClientConnection::new(Arc::new(config), name).map_err(|error| error.to_string())?;
     Ok(Stream(Side::Client(Box::new(StreamOwned::new(connection, socket)))))
+}
+
+/// Why a client's TLS connection failed, if other [`ClientFiles`] or another address may help.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientProblem {
+    /// No trusted CA has signed the server's certificate.
+    UnknownServer,
+    /// The server requires a client certificate, or does not trust the one that it received.
+    ClientRejected,
+    /// The server does not speak TLS.
+    NotTls,
+}
+
+impl ClientProblem {
+    /// Classifies an error of a [`Stream`].
+    pub fn of(error: &io::Error) -> Option<Self> {
+        use AlertDescription::{BadCertificate, CertificateRequired, DecryptError, UnknownCA};
+        use CertificateError::{BadSignature, UnknownIssuer};
+        match error.get_ref()?.downcast_ref()? {
+            rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
+                Some(Self::UnknownServer)
+            }
+            rustls::Error::AlertReceived(
+                CertificateRequired | UnknownCA | BadCertificate | DecryptError,
+            ) => Some(Self::ClientRejected),
+            rustls::Error::InvalidMessage(_) => Some(Self::NotTls),
+            _ => None,
+        }
+    }
 }
 
 impl Read for Stream {

@@ -16,6 +16,7 @@
 //! | `wait=N` | follow each write with `WAIT N`; the write completes once N replicas have it |
 //! | `peers=HOST:PORT,...` | add the CPU time of these servers to the target's |
 //! | `ca=FILE` | `resps`: trust the certificates in this PEM file instead of the system's |
+//! | `cert=FILE`, `key=FILE` | `resps`: present this client certificate |
 //! | `insecure=yes` | `resps`: trust any certificate |
 //!
 //! Connections are spread over all endpoints. The password can also be given in the
@@ -142,6 +143,8 @@ struct UrlOptions {
     wait: Option<u32>,
     peers: Vec<SocketAddr>,
     ca: Option<String>,
+    certificate: Option<String>,
+    key: Option<String>,
     is_insecure: bool,
     routing: Option<Routing>,
 }
@@ -164,8 +167,12 @@ impl Address {
         });
         let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>()?;
         let is_tls = scheme == "resps";
-        if !is_tls && (options.ca.is_some() || options.is_insecure) {
-            return Err(invalid("ca= and insecure= are options of resps://"));
+        let identity = options.certificate.as_deref().zip(options.key.as_deref());
+        if options.certificate.is_some() != options.key.is_some() {
+            return Err(invalid("a client certificate needs both cert= and key="));
+        }
+        if !is_tls && (options.ca.is_some() || identity.is_some() || options.is_insecure) {
+            return Err(invalid("ca=, cert=, key= and insecure= are options of resps://"));
         }
         if scheme == "memcached" && (user.is_some() || !query.is_empty()) {
             return Err(invalid("memcached:// takes no options"));
@@ -175,7 +182,7 @@ impl Address {
             (false, Some(file)) => Trust::File(file.clone()),
             (false, None) => Trust::System,
         };
-        let tls = is_tls.then(|| TlsConnector::new(&trust)).transpose();
+        let tls = is_tls.then(|| TlsConnector::new(&trust, identity)).transpose();
         Ok(Self {
             protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
             endpoints,
@@ -225,7 +232,7 @@ impl UrlOptions {
         let mut options = Self::default();
         for option in query.split('&').filter(|it| !it.is_empty()) {
             let invalid = || {
-                let known = "expected db=, resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
+                let known = "expected db=, resp=3, consistency=, slots=, wait=, peers=, ca=, cert=, key= or insecure=yes";
                 resolve_error(url, &format!("invalid target option `{option}`: {known}"))
             };
             let (name, value) = option.split_once('=').ok_or_else(invalid)?;
@@ -241,6 +248,8 @@ impl UrlOptions {
                 ("resp", "2" | "3") => options.is_resp3 = value == "3",
                 ("slots", "yes") => options.routing = Some(Routing::Slots),
                 ("slots", "no") => options.routing = Some(Routing::Plain),
+                ("cert", _) => options.certificate = Some(value.to_owned()),
+                ("key", _) => options.key = Some(value.to_owned()),
                 ("ca", _) => options.ca = Some(value.to_owned()),
                 ("insecure", "yes") => options.is_insecure = true,
                 _ => return Err(invalid()),

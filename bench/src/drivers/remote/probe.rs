@@ -135,6 +135,9 @@ fn handshake_error(target: String, error: io::Error) -> TargetError {
             let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
             io::Error::other(format!("{cause}; {hint}"))
         }
+        _ if cause.contains("CertificateRequired") => {
+            io::Error::other(format!("{cause}; add ?cert=FILE&key=FILE"))
+        }
         ErrorKind::InvalidData => return TargetError::Protocol { target, cause },
         // The read timeout has expired.
         ErrorKind::WouldBlock => {

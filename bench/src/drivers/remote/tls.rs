@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
@@ -28,7 +28,8 @@ pub(super) struct TlsConnector {
 }
 
 impl TlsConnector {
-    pub(super) fn new(trust: &Trust) -> Result<Self, String> {
+    /// `identity` names the PEM files of a client certificate and its key.
+    pub(super) fn new(trust: &Trust, identity: Option<(&str, &str)>) -> Result<Self, String> {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -40,7 +41,14 @@ impl TlsConnector {
             Trust::File(path) => builder.with_root_certificates(load_roots(path)?),
             Trust::System => builder.with_root_certificates(system_roots()?),
         };
-        Ok(Self { config: Arc::new(builder.with_no_client_auth()) })
+        let Some((certificate, key)) = identity else {
+            return Ok(Self { config: Arc::new(builder.with_no_client_auth()) });
+        };
+        let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
+        let chain = chain.map_err(|error| format!("{certificate}: {error}"))?;
+        let key = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{key}: {error}"))?;
+        let config = builder.with_client_auth_cert(chain, key);
+        Ok(Self { config: Arc::new(config.map_err(|error| format!("{certificate}: {error}"))?) })
     }
 
     fn session(&self, host: &str) -> io::Result<ClientConnection> {

@@ -8,9 +8,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches};
-use gridkv_net::tls::ClientFiles;
 
 use super::connection::{NodeStream, open_stream, server_info};
+use super::tls::node_files;
 use super::{flag, required};
 
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -28,18 +28,26 @@ const GET: Method =
 const POST: Method =
     Method { name: "POST", timeout: Duration::from_secs(3_600), failure: "refused the request" };
 
-/// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `tls_scheme`, or to
-/// `[USER@]unix:PATH`. Returns the user and the connection.
-pub(super) fn connect<'a>(
-    address: &'a str,
-    tls_scheme: &str,
+/// Splits `[SCHEME://][USER@]ADDRESS` into the scheme, the user and the address.
+fn split_address(text: &str) -> (&str, Option<&str>, &str) {
+    let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+    rest.rsplit_once('@').map_or((scheme, None, rest), |(user, it)| (scheme, Some(user), it))
+}
+
+/// Connects to `[SCHEME://][USER@]HOST:PORT` or `[USER@]unix:PATH`. Returns the user and the
+/// connection.
+pub(super) fn connect(
+    address: &str,
     timeout: Option<Duration>,
-) -> Result<(&'a str, Box<dyn NodeStream>), String> {
-    let tls_address = address.strip_prefix(tls_scheme);
-    let without_scheme = tls_address.unwrap_or(address);
-    let (user, address) = without_scheme.rsplit_once('@').unwrap_or(("default", without_scheme));
-    let tls = tls_address.map(|_| ClientFiles::default());
-    Ok((user, open_stream(address, tls.as_ref(), timeout)?))
+) -> Result<(&str, Box<dyn NodeStream>), String> {
+    let (scheme, user, address) = split_address(address);
+    let tls = node_files(match scheme {
+        "" => None,
+        "redis" | "valkey" | "http" => Some(false),
+        "tls" | "rediss" | "valkeys" | "https" => Some(true),
+        _ => return Err(format!("unknown scheme {scheme}://")),
+    });
+    Ok((user.unwrap_or("default"), open_stream(address, tls.as_ref(), timeout)?))
 }
 
 /// Returns the flag that selects the node of a subcommand.
@@ -66,10 +74,9 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
     let bound = field("admin_address:").and_then(|it| it.parse::<SocketAddr>().ok());
     let bound = bound.ok_or_else(|| format!("{node} has no admin port: start it with --admin"))?;
-    let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "" };
-    let without_scheme = node.trim_start_matches("tls://");
-    let (user, node_address) =
-        without_scheme.split_at(without_scheme.rfind('@').map_or(0, |at| at + 1));
+    let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "http://" };
+    let (_, user, node_address) = split_address(node);
+    let user = user.map_or_else(String::new, |user| format!("{user}@"));
     Ok(format!("{scheme}{user}{}", reachable_address(bound, node_address)?))
 }
 
@@ -108,14 +115,13 @@ pub(super) fn post(address: &str, target: &str) -> Result<String, String> {
 
 /// Returns true if the node's host refuses connections to the admin port, as it does after an exit.
 pub(super) fn is_closed(address: &str) -> bool {
-    let address = address.trim_start_matches("https://");
-    let address = address.rsplit_once('@').map_or(address, |(_, address)| address);
+    let (_, _, address) = split_address(address);
     TcpStream::connect(address).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 fn send_request(address: &str, method: &Method, target: &str) -> Result<String, String> {
     let Method { name: method, timeout, failure } = *method;
-    let (user, mut stream) = connect(address, "https://", Some(timeout))?;
+    let (user, mut stream) = connect(address, Some(timeout))?;
     let io_error = |error: std::io::Error| format!("{address} did not respond: {error}");
     let mut authorization = String::new();
     if let Ok(password) = std::env::var("GRIDKV_PASSWORD") {

@@ -26,6 +26,7 @@ use super::{flag, optional, print_line, required};
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 /// Lines that contain one of these words may contain a password and are excluded from the history.
 const SENSITIVE_WORDS: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
+const CLOSED: &str = "the node closed the connection";
 const HISTORY_FILE: &str = ".gridkv_history";
 const HISTORY_LINES_MAX: usize = 1_000;
 
@@ -61,7 +62,7 @@ struct Connection {
 impl Connection {
     /// Connects, authenticates, and sets the consistency level.
     fn open(address: &str, level: Option<&str>) -> Result<Self, String> {
-        let (user, stream) = connect(address, "tls://", None)?;
+        let (user, stream) = connect(address, None)?;
         let mut connection = Self { stream, input_buffer: Vec::new() };
         let password = std::env::var("GRIDKV_PASSWORD").unwrap_or_default();
         let mut hello = vec!["HELLO", "3"];
@@ -88,7 +89,16 @@ impl Connection {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         encode_command(&mut bytes, &args);
         self.stream.write_all(&bytes).map_err(|error| format!("connection failed: {error}"))?;
-        self.read_reply()
+        match self.read_reply() {
+            // A node that stops sends no reply.
+            Err(error)
+                if error == CLOSED
+                    && args.first().is_some_and(|it| it.eq_ignore_ascii_case(b"SHUTDOWN")) =>
+            {
+                Ok(Value::Simple(b"OK".to_vec()))
+            }
+            result => result,
+        }
     }
 
     fn read_reply(&mut self) -> Result<Value, String> {
@@ -101,7 +111,7 @@ impl Connection {
                 return Ok(reply);
             }
             match self.stream.read(&mut chunk) {
-                Ok(0) => return Err("the node closed the connection".to_owned()),
+                Ok(0) => return Err(CLOSED.to_owned()),
                 Ok(len) => self.input_buffer.extend_from_slice(&chunk[..len]),
                 Err(error) => return Err(format!("connection failed: {error}")),
             }

@@ -10,6 +10,8 @@ use gridkv_net::tls::{self, ClientFiles};
 use percent_encoding::percent_decode_str;
 use socket2::{SockRef, TcpKeepalive};
 
+use super::tls::{Explained, node_files};
+
 /// How long a server may be silent while a reply is due.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +51,8 @@ pub(super) fn open_stream(
     let stream = connect_tcp(endpoint).map_err(connect_error)?;
     set_timeouts(SockRef::from(&stream)).map_err(connect_error)?;
     let Some(files) = tls else { return Ok(Box::new(stream)) };
-    Ok(Box::new(tls::connect(host_of(endpoint).trim_matches(['[', ']']), stream, files)?))
+    let host = host_of(endpoint).trim_matches(['[', ']']);
+    Ok(Box::new(Explained(tls::connect(host, stream, files)?)))
 }
 
 fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
@@ -82,14 +85,20 @@ pub(super) struct Address {
 
 impl Address {
     /// Parses `[SCHEME://][USER[:PASSWORD]@]HOST[:PORT]`, or the same with `unix:PATH` as the host.
-    /// The environment variable `variable` holds the password if the text has none.
-    pub(super) fn parse(text: &str, variable: &str) -> Result<Self, String> {
+    /// The environment variable `variable` holds the password if the text has none. `files` chooses
+    /// the files for TLS, as [`node_files`] does.
+    pub(super) fn parse(
+        text: &str,
+        variable: &str,
+        files: impl FnOnce(Option<bool>) -> Option<ClientFiles>,
+    ) -> Result<Self, String> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let tls = match scheme {
-            "" | "redis" | "valkey" => None,
-            "tls" | "rediss" | "valkeys" => Some(ClientFiles::default()),
+        let tls = files(match scheme {
+            "" => None,
+            "redis" | "valkey" => Some(false),
+            "tls" | "rediss" | "valkeys" => Some(true),
             _ => return Err("an address must start with redis://, rediss:// or a host".to_owned()),
-        };
+        });
         let (login, endpoint) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let decode = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).collect());
@@ -109,6 +118,11 @@ impl Address {
     /// Returns the address of a server without a password or TLS.
     pub(super) const fn without_login(endpoint: String) -> Self {
         Self { endpoint, user: None, password: None, tls: None }
+    }
+
+    /// Parses the client address of a GridKV node.
+    pub(super) fn of_node(text: &str) -> Result<Self, String> {
+        Self::parse(text, "GRIDKV_PASSWORD", node_files)
     }
 
     /// Returns the address of another node of the same cluster.
@@ -327,11 +341,15 @@ pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns a node's reply to `INFO server`.
 pub(super) fn server_info(address: &str) -> Result<String, String> {
-    let mut connection = Connection::open(&Address::parse(address, "GRIDKV_PASSWORD")?)?;
+    let parsed = Address::of_node(address)?;
+    let (address_has_tls, mut connection) = (parsed.tls.is_some(), Connection::open(&parsed)?);
     match connection.call(&[b"INFO", b"server"]) {
         Ok(Value::Error(text)) => Err(connection.refusal(b"INFO", &text).into()),
         Ok(reply @ Value::Bulk(_)) => Ok(text_of(&reply)),
-        _ => Err(format!("{address} is not a client address; pass an admin address with --admin")),
+        Err(failure) if address_has_tls => Err(failure.into()),
+        _ => Err(format!(
+            "{address} is not a client address without TLS; use tls://ADDR or --ca, or pass an admin address with --admin"
+        )),
     }
 }
 
@@ -348,12 +366,13 @@ mod tests {
             ("tls://me@new", "new:7379 me  true"),
             ("me@unix:/run/socket", "unix:/run/socket me  false"),
         ] {
-            let Address { endpoint, user, password, tls } = Address::parse(text, "UNSET").unwrap();
+            let Address { endpoint, user, password, tls } =
+                Address::parse(text, "UNSET", node_files).unwrap();
             let [user, password] = [user, password].map(|it| printable(&it.unwrap_or_default()));
             assert_eq!(format!("{endpoint} {user} {password} {}", tls.is_some()), expected);
         }
         for text in ["http://old", "redis://old/1"] {
-            assert!(Address::parse(text, "UNSET").is_err(), "{text}");
+            assert!(Address::parse(text, "UNSET", node_files).is_err(), "{text}");
         }
     }
 }

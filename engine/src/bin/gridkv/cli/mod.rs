@@ -17,6 +17,7 @@ mod members;
 mod migration;
 pub(crate) mod redis_options;
 mod status;
+mod tls;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -32,7 +33,7 @@ pub(crate) fn commands() -> impl Iterator<Item = Command> {
         [migration::import::command(), migration::verify::command(), migration::export::command()];
     let cluster = [client::command(), status::command(), keygen::command()];
     let others = members::commands().into_iter().chain(generated::commands());
-    data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
+    data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others).map(tls::with_flags)
 }
 
 /// Runs the subcommand `name`, or returns `None` if it is not defined here. `root_command` builds
@@ -42,6 +43,9 @@ pub(crate) fn run(
     matches: &ArgMatches,
     root_command: fn() -> Command,
 ) -> Option<ExitCode> {
+    if let Err(error) = tls::configure(matches) {
+        return Some(crate::fail(&error));
+    }
     let result = match name {
         "check" => return Some(check::run(matches)),
         "cli" => return Some(client::run(matches).unwrap_or_else(|error| crate::fail(&error))),
@@ -55,9 +59,8 @@ pub(crate) fn run(
         "export" => migration::export::run(matches),
         "keygen" => keygen::run(matches),
         "completions" | "man" => generated::run(name, matches, root_command()),
-        "drain" | "leave" | "remove" | "revoke" | "cancel" | "replicas" | "repair" | "recover" => {
-            members::run(name, matches)
-        }
+        "drain" | "leave" | "remove" | "revoke" | "cancel" | "replicas" | "leaders" | "repair"
+        | "recover" => members::run(name, matches),
         _ => return None,
     };
     Some(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS))

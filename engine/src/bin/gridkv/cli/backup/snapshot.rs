@@ -46,7 +46,7 @@ fn snapshot_cluster(matches: &ArgMatches) -> Result<String, String> {
 
 fn snapshot_node(matches: &ArgMatches) -> Result<String, String> {
     let address = required(matches, "node");
-    let (user, mut stream) = connect(address, "tls://", None)?;
+    let (user, mut stream) = connect(address, None)?;
     let password = matches.get_one::<String>("password").cloned();
     let password = password.or_else(|| std::env::var("GRIDKV_PASSWORD").ok());
     if let Some(password) = password.filter(|it| !it.is_empty()) {

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::{Arg, ArgAction, ArgMatches};
 use gridkv::WallTime;
 use gridkv_core::commands::aof::follow::Mapping;
+use gridkv_net::tls::ClientFiles;
 
 use super::connection::{Address, Failure};
 use super::doctor::available_memory_bytes;
@@ -88,22 +89,20 @@ fn source_tls_flags() -> [Arg; 3] {
 
 /// Parses the address of a source. Its password may be in the variable that `redis-cli` reads.
 fn source_address(text: &str, matches: &ArgMatches) -> Result<Address, String> {
-    let mut address = Address::parse(text, "REDISCLI_AUTH")?;
     let path = |name| optional(matches, name).map(Into::into);
     let (ca, identity) = (path("source-ca"), path("source-cert").zip(path("source-key")));
-    match &mut address.tls {
-        Some(files) => (files.ca, files.identity) = (ca, identity),
-        None if ca.is_some() || identity.is_some() => {
-            return Err("a source with TLS needs an address that starts with rediss://".to_owned());
-        }
-        None => {}
+    let files = ClientFiles { ca, identity };
+    let has_files = files != ClientFiles::default();
+    let address = Address::parse(text, "REDISCLI_AUTH", |it| (it == Some(true)).then_some(files))?;
+    if has_files && address.tls.is_none() {
+        return Err("a source with TLS needs an address that starts with rediss://".to_owned());
     }
     Ok(address)
 }
 
 /// Parses the comma-separated addresses of members of one cluster.
 fn node_addresses(text: &str) -> Result<Vec<Address>, String> {
-    text.split(',').map(|it| Address::parse(it, "GRIDKV_PASSWORD")).collect()
+    text.split(',').map(Address::of_node).collect()
 }
 
 fn now() -> WallTime {
