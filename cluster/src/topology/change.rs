@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::slots::{self, BACKFILL_COUNT_MAX, Backfill};
 use super::{
-    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
+    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology, ZoneId,
     insert_sorted,
 };
 use crate::model::{MemberId, NodeId, Timestamp, Version};
@@ -59,6 +59,8 @@ pub enum Change {
     Recovered { id: u64, store: u64 },
     /// Permanently bans this public key, and removes its owner if that is a member.
     Revoke([u8; 32]),
+    /// Sets the [leader zone](Topology::leader_zone). No data moves.
+    SetLeaderZone(ZoneId),
 }
 
 /// The reason why a change is refused.
@@ -231,6 +233,7 @@ impl Topology {
             Change::CancelLeave { id } => next.cancel_leave(self.node_of(*id)?),
             Change::SetReplicas { count, acks_min } => next.set_replicas(*count, *acks_min)?,
             Change::Revoke(key) => next.revoke(*key)?,
+            Change::SetLeaderZone(zone) => next.leader_zone = *zone,
             Change::Backfilled(ranges) => {
                 // Ignore reports from nodes that are no longer members.
                 let node = |id| self.node_of(id).ok();
@@ -240,7 +243,9 @@ impl Topology {
         }
         next.drop_stale_layout();
         if !change.is_progress_report() {
-            slots::plan_migrations(&mut next, &new_stores, change.is_flush());
+            // A new epoch ends every term, including the shared ones, which have no successor.
+            let renews_all = change.is_flush() || next.leader_zone != self.leader_zone;
+            slots::plan_migrations(&mut next, &new_stores, renews_all);
         }
         next.remove_departed();
         let version_min = next.members.iter().map(|member| member.version).min();

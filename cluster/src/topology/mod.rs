@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use rkyv::api::high::{HighDeserializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
+use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
@@ -58,6 +59,22 @@ pub const NAME_BYTES_MAX: usize = 64;
 
 /// Maximum number of virtual nodes of a member.
 const WEIGHT_MAX: u16 = 4_096;
+
+/// Identifies a zone by a hash of its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[rkyv(attr(allow(missing_docs, reason = "documented on the source type")))]
+pub struct ZoneId(u32);
+
+impl ZoneId {
+    /// No zone.
+    pub const NONE: Self = Self(0);
+
+    /// Returns the ID of the zone `name`, or [`ZoneId::NONE`] for the empty name.
+    pub fn of(name: &str) -> Self {
+        let hash = (xxh3_64(name.as_bytes()) >> 32) as u32;
+        if name.is_empty() { Self::NONE } else { Self(hash.max(1)) }
+    }
+}
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -153,6 +170,9 @@ pub struct Topology {
     /// The protocol version that all members support. It never decreases: nodes that support only
     /// older versions can no longer join.
     pub version: u16,
+    /// The zone whose replicas are asked first to lead their slots. It fills what was zeroed padding
+    /// in the topologies of release 0.3.0, which thus have [`ZoneId::NONE`].
+    pub leader_zone: ZoneId,
     /// See [`Topology::layout`].
     #[rkyv(with = rkyv::with::Skip)]
     cached_layout: layout::CachedLayout,
@@ -191,6 +211,7 @@ impl Topology {
             gc: Box::new(GcState::new()),
             recovering: Vec::new(),
             revoked: Vec::new(),
+            leader_zone: ZoneId::NONE,
             cached_layout: layout::CachedLayout::default(),
         }
     }
@@ -226,6 +247,16 @@ impl Topology {
     /// Returns the members that are not permanently gone.
     pub fn active_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !self.gone.contains(&member.node))
+    }
+
+    /// Returns the members in the [leader zone](Topology::leader_zone), if there is one.
+    pub fn preferred_leaders(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| self.is_preferred_leader(member))
+    }
+
+    /// Returns true if there is a leader zone, and `member` is in it.
+    pub fn is_preferred_leader(&self, member: &Member) -> bool {
+        self.leader_zone != ZoneId::NONE && ZoneId::of(&member.zone) == self.leader_zone
     }
 
     /// Returns the members that vote on the next change. Leaving members vote only if all members

@@ -6,7 +6,7 @@
 
 use super::replica_set::{ReplicaSet, Replicas};
 use super::slots::SlotRun;
-use super::{Epoch, Topology};
+use super::{Epoch, Member, Topology};
 use crate::model::NodeId;
 use crate::model::token::{SLOT_COUNT, Slot, Token, TokenKey};
 
@@ -33,13 +33,14 @@ impl Placement {
         let mut sets: Vec<ReplicaSet> = Vec::new();
         let mut slot_runs = Vec::with_capacity(SLOT_COUNT.into());
         let mut next_slot = 0;
+        let preferred: Vec<NodeId> = topology.preferred_leaders().map(Member::node).collect();
         // Split the topology's runs where the layout's preference order changes.
         for run in &topology.slots {
             while next_slot <= run.last {
                 let (end, target) = layout.run_at(Slot::new(next_slot).expect("the slot is valid"));
                 let last_slot = Slot::new(end.min(run.last)).expect("the slot is valid");
                 next_slot = last_slot.number() + 1;
-                let set = ordered_replica_set(run, target);
+                let set = ordered_replica_set(run, target, &preferred);
                 if sets.last() == Some(&set) {
                     *run_ends.last_mut().expect("each set has a last slot") = last_slot.last();
                 } else {
@@ -120,13 +121,15 @@ impl Placement {
     }
 }
 
-/// Returns a run's replicas in the layout's preference order, which spreads the proposer role
-/// across members.
-fn ordered_replica_set(run: &SlotRun, target: &[NodeId]) -> ReplicaSet {
+/// Returns a run's replicas in the order in which they are asked to lead: the sorted `preferred`
+/// ones first, and otherwise as in the layout, which spreads the leaders across members.
+fn ordered_replica_set(run: &SlotRun, target: &[NodeId], preferred: &[NodeId]) -> ReplicaSet {
     let in_order = |set: &[u16]| {
-        let preferred = target.iter().copied().filter(|node| set.contains(&node.0));
+        let staying = target.iter().copied().filter(|node| set.contains(&node.0));
         let others = set.iter().copied().map(NodeId).filter(|node| !target.contains(node));
-        preferred.chain(others).collect::<Replicas>()
+        let mut nodes: Replicas = staying.chain(others).collect();
+        nodes.sort_by_key(|node| preferred.binary_search(node).is_err());
+        nodes
     };
     let current = in_order(&run.current);
     if run.is_migrating() {
@@ -141,8 +144,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::topology::Member;
     use crate::topology::tests::{join, member, topology};
+    use crate::topology::{Change, ZoneId};
 
     #[test]
     fn runs_cover_each_slot_once() {
@@ -197,6 +200,32 @@ mod tests {
             zones.sort_unstable();
             assert_eq!(zones, ["a", "b", "c"]);
         }
+    }
+
+    #[test]
+    fn leader_zone_comes_first_and_moves_no_data() {
+        let zoned = |number, zone: &str| Member { zone: zone.to_owned(), ..member(number) };
+        let mut before = Topology::bootstrap(7, [7; 16], 3, zoned(1, "a"));
+        for (number, zone) in [(2, "b"), (3, "b"), (4, "c"), (5, "")] {
+            before = join(&before, zoned(number, zone));
+        }
+        let leaders = |topology: &Topology| {
+            let placement = Placement::new(topology);
+            Slot::all().map(|slot| placement.replicas(slot.first())[0].0).collect::<Vec<_>>()
+        };
+        let change = Change::SetLeaderZone(ZoneId::of("b"));
+        let after = before.with(&change);
+        assert_eq!((after.migrating_count(), after.apply(&change)), (0, Ok(None)));
+        assert!(after.slots.iter().all(|run| run.epoch == after.epoch));
+        let placement = Placement::new(&before);
+        for (slot, leader) in Slot::all().zip(leaders(&after)) {
+            let replicas = placement.replicas(slot.first());
+            let expected = replicas.iter().find(|it| [2, 3].contains(&it.0));
+            assert_eq!(leader, expected.unwrap_or(&replicas[0]).0, "{slot}");
+        }
+        // The members without a zone do not form one.
+        let undone = after.with(&Change::SetLeaderZone(ZoneId::of("")));
+        assert_eq!(leaders(&undone), leaders(&before));
     }
 
     #[test]

@@ -176,8 +176,9 @@ fn rebuild(
 }
 
 /// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists
-/// the members with a new store, which invalidates earlier requests to them.
-pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], is_flush: bool) {
+/// the members with a new store, which invalidates earlier requests to them. With `renews_all`,
+/// every slot starts a new epoch.
+pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], renews_all: bool) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     let gone = topology.gone.clone();
@@ -189,7 +190,7 @@ pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], is_fl
         };
         let has_new_store =
             new_stores.iter().any(|it| run.current.contains(it) || run.next.contains(it));
-        if run.next != next || has_new_store || is_flush {
+        if run.next != next || has_new_store || renews_all {
             run.next = next;
             run.epoch = epoch;
             run.backfilled.clear();

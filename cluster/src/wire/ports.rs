@@ -61,4 +61,15 @@ pub struct PortAnnouncement {
     pub map_digest: u64,
     /// The sender's ports.
     pub ports: NodePorts,
+    /// What the sender's clients mean for the other members.
+    pub clients: ClientState,
+}
+
+/// The part of an announcement that changes while a process runs, other than its map.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ClientState {
+    /// True if no client should be sent to the node.
+    pub is_draining: bool,
+    /// True if the node has answered Sentinel discovery, and so may have named any member.
+    pub serves_discovery: bool,
 }

@@ -76,6 +76,7 @@ fn changes() -> Vec<Change> {
         Change::Flush { timestamp: 77, node: 2 },
         Change::Recovered { id: 8, store: 5 },
         Change::Revoke([9; 32]),
+        Change::SetLeaderZone(crate::topology::ZoneId::of("z")),
     ]
 }
 
@@ -220,7 +221,9 @@ fn reports() -> Vec<Vec<u8>> {
 fn ports() -> Vec<Vec<u8>> {
     let set = PortSet { main: "host:1".parse().unwrap(), masters: vec![2], replicas: vec![3] };
     let ports = NodePorts { first_slots: vec![0], plain: Some(set), tls: None };
-    let announcement = Box::new(PortAnnouncement { run_id: 4, sequence: 5, map_digest: 7, ports });
+    let clients = super::ports::ClientState { is_draining: true, serves_discovery: false };
+    let announcement =
+        Box::new(PortAnnouncement { run_id: 4, sequence: 5, map_digest: 7, ports, clients });
     vec![Call::Ports(announcement.clone()).encode(6), CallReply::Ports(8, announcement).encode(6)]
 }
 

@@ -104,6 +104,8 @@ pub struct Config {
     /// The address advertised to cluster-aware clients, or `None` for the address that the client
     /// connected to. A host name is passed on unresolved.
     pub announce: Option<Endpoint>,
+    /// The address advertised to clients that use TLS, or `None` to derive it from `announce`.
+    pub announce_tls: Option<Endpoint>,
     /// The ports on which cluster-aware clients reach individual cores.
     pub core_ports: CorePortsConfig,
     /// The address of the admin port, which serves metrics and health checks.
@@ -221,6 +223,7 @@ impl Default for Config {
             listen: Vec::new(),
             socket_mode: 0,
             announce: None,
+            announce_tls: None,
             core_ports: CorePortsConfig::default(),
             admin: None,
             cores: Cores::All,
@@ -423,12 +426,19 @@ impl Config {
             let Some(name) = variable.strip_prefix("GRIDKV_") else { continue };
             if name != "CONFIG"
                 && !name.starts_with("BENCH_")
+                && !name.starts_with("CLI_")
                 && !text::is_service_link(name, &text)
             {
                 self.set_from(&name.to_ascii_lowercase(), &text, &variable)?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the option that decides the address for clients with or without TLS, if it is set.
+    #[cfg(feature = "node")]
+    pub(crate) fn announced(&self, is_tls: bool) -> Option<&Endpoint> {
+        self.announce_tls.as_ref().filter(|_| is_tls).or(self.announce.as_ref())
     }
 
     /// Sets one option; `source_name` is named in the error.

@@ -90,6 +90,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "permissions of Unix-domain sockets, in octal";
     Network "announce": "HOST:PORT|auto" = "auto", announce: Or("auto", ENDPOINT),
         "address advertised to cluster-aware clients (auto: the one that the client connected to)";
+    Network "announce_tls": "HOST:PORT|auto" = "auto", announce_tls: Or("auto", ENDPOINT),
+        "the same for TLS clients (auto: the host of announce, with the port of tls_listen)";
     Network "core_ports": "PORT|auto|off" = "auto", core_ports: CORE_PORTS,
         "first of the ports for cluster-aware clients, two per core (auto: 14500 for port 7379)";
     Network "core_ports_tls": "PORT|auto" = "auto", core_ports.first_tls: PORT,

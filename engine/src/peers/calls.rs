@@ -148,7 +148,8 @@ impl PeerHost {
         let leaders = Leaders::new(state, replication.readable_nodes());
         self.with_control(|_, context| {
             let router = context.node.router();
-            for node in router.update(context.now.at, leaders) {
+            let is_draining = context.node.draining.load(Ordering::Acquire);
+            for node in router.update(context.now.at, leaders, is_draining) {
                 let Some(member) = topology.by_node(node) else { continue };
                 let target = Target { node: Some(node), address: member.address, shard: CONTROL };
                 let link = context.links.dial(target);

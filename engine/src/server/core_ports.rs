@@ -108,6 +108,7 @@ impl CorePorts {
             if first_tcp.is_some_and(|it| it.is_tls != is_tls) {
                 main.port = address.port();
             }
+            let main = config.announce_tls.clone().filter(|_| is_tls).unwrap_or(main);
             let block = Block { ports: &ports, hosts: distinct_hosts(&addresses), is_tls, main };
             let (port_set, bound) = block.open(config).map_err(|it| name_overlap(it, &taken))?;
             *set = Some(port_set);

@@ -18,7 +18,7 @@ use gridkv_net::ring::DataRing;
 
 use super::Server;
 use super::blocked_state::BlockedClients;
-use super::commands::cluster::sentinel::{Demotion, LossAnnouncer};
+use super::commands::cluster::sentinel::{Demotion, SwitchAnnouncer};
 use super::connection::accept::{ClientSocket, post_or_return};
 use super::connection::affinity::MovedClient;
 use super::connection::batch_sizer::BYTES_PER_COMMAND;
@@ -42,7 +42,7 @@ pub(crate) struct ServerCore {
     // before it is freed.
     pub(crate) server: Server,
     pub(crate) state: ServerState,
-    losses: LossAnnouncer,
+    switches: SwitchAnnouncer,
     demotion: Demotion,
 }
 
@@ -106,7 +106,7 @@ impl Driver for ServerCore {
         Ok(Self {
             server: Server::new(ring, unread),
             state,
-            losses: LossAnnouncer::default(),
+            switches: SwitchAnnouncer::default(),
             demotion: Demotion::default(),
         })
     }
@@ -303,7 +303,7 @@ impl ServerCore {
             self.tick_catalog();
             self.demotion.tick(&mut self.server, &self.state);
             if self.state.id == 0 {
-                self.losses.tick(&mut self.state);
+                self.switches.tick(&mut self.state);
             }
         }
     }

@@ -86,7 +86,6 @@ impl Plugin for ServerPlugin {
             scripts: ScriptRegistry::default(),
             functions: Functions::open(data)?,
             monitor_inboxes: Arc::default(),
-            sentinel_use: Default::default(),
             users: config.load_users(data)?,
         });
         let state: Vec<Arc<dyn Any + Send + Sync>> = vec![

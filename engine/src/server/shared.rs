@@ -1,7 +1,7 @@
 //! The state of the RESP server that all cores share.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use gridkv_core::commands::scripts::cache::ScriptRegistry;
@@ -39,8 +39,6 @@ pub(crate) struct ServerNode {
     pub(crate) scripts: ScriptRegistry,
     pub(crate) functions: Functions,
     pub(crate) monitor_inboxes: Arc<Inboxes>,
-    /// Whether a client has used Sentinel discovery, without and with TLS.
-    pub(crate) sentinel_use: [AtomicBool; 2],
     /// The users with their passwords and permissions, and the log of denied commands. Changes
     /// apply to all cores immediately.
     pub(crate) users: Users,

@@ -29,7 +29,7 @@ impl SlotView {
         local_address: Option<SocketAddr>,
         is_tls: bool,
     ) -> Self {
-        let mut reached = local_address.filter(|_| config.announce.is_none());
+        let mut reached = local_address.filter(|_| config.announced(is_tls).is_none());
         // All ports then give the same reply, and share its cache entry.
         if let Some(address) = reached.as_mut().filter(|_| routes.map.has_core_ports()) {
             address.set_port(0);

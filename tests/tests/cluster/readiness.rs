@@ -64,6 +64,7 @@ fn nonmember_is_not_ready() {
     let orphan = cluster.add_node(Some(free_address()));
     cluster.members[orphan].start();
     cluster.members[orphan].wait_until_unready("not a member of the cluster yet: ");
+    cluster.members[orphan].wait_until_unready("--bootstrap");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gridkv_tests::client::{Client, encode, report_field, text};
+use gridkv_tests::client::{Client, encode, flatten, report_field, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::server::{ServerProcess, command, run};
 use gridkv_tests::{assert_contains, wait_for};
@@ -269,4 +269,47 @@ fn tls_clients_see_tls_core_ports() {
     let mut stream = authority.client_at(format!("127.0.0.1:{first}").parse().unwrap(), None);
     check_reply(&mut stream, &["SET", "b", "1"], "+OK\r\n");
     check_reply(&mut stream, &["GET", "a"], &format!("-MOVED 15495 127.0.0.1:{second}\r\n"));
+}
+
+#[test]
+fn tools_accept_a_ca_and_client_certificate() {
+    let authority = Authority::new();
+    authority.issue("ops");
+    let file = |name: &str| authority.file(name).display().to_string();
+    let options = [("admin", "127.0.0.1:0"), ("admin_tls", "true")];
+    let node = authority.node_with(0, "required", &options);
+    let address = node.engine().tls_address().expect("the node is listening").to_string();
+    let (ca, certificate, key, dump) =
+        (file("ca.pem"), file("ops.pem"), file("ops.key"), file("dump.rdb"));
+    let tools: [&[&str]; 5] =
+        [&["status"], &["cli"], &["drain", "--undo"], &["export", &dump], &["import", &dump]];
+    let run_tool = |tool: &[&str], flags: &[&str]| {
+        run(command(&[tool, &["--node", &address], flags].concat()))
+    };
+    for tool in tools {
+        run_tool(tool, &["--ca", &ca, "--cert", &certificate, "--key", &key]).assert_success();
+    }
+    let mut from_environment = command(&["cli", "--node", &address, "PING"]);
+    from_environment.envs([("GRIDKV_CLI_CA", &ca), ("GRIDKV_CLI_CERT", &certificate)]);
+    from_environment.env("GRIDKV_CLI_KEY", &key);
+    assert_contains(run(from_environment).assert_success(), &["PONG"]);
+
+    let untrusted = Authority::new();
+    let other_ca = untrusted.file("ca.pem").display().to_string();
+    run_tool(&["status"], &["--ca", &other_ca]).assert_failure("with --ca");
+    run_tool(&["status"], &["--ca", &ca]).assert_failure("with --cert and --key");
+    run_tool(&["status"], &["--cert", &certificate]).assert_failure("needs both");
+    node.stop();
+}
+
+#[test]
+fn tls_clients_discover_their_own_announced_address() {
+    let authority = Authority::new();
+    let options = [("announce", "plain.example:1"), ("announce_tls", "tls.example:2")];
+    let node = authority.node_with(0, "off", &options);
+    let request = ["SENTINEL", "get-master-addr-by-name", "mymaster"];
+    let reply = "*2\r\n$11\r\ntls.example\r\n$1\r\n2\r\n";
+    check_reply(&mut authority.client(&node, None), &request, reply);
+    assert_eq!(flatten(&node.connect().cmd(&request.join(" "))), "plain.example 1");
+    node.stop();
 }

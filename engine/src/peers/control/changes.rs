@@ -7,7 +7,7 @@ use gridkv_cluster::member::Input;
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::swim::State;
 use gridkv_cluster::topology::consensus::Failure;
-use gridkv_cluster::topology::{Change, Refusal};
+use gridkv_cluster::topology::{Change, Refusal, ZoneId};
 use gridkv_core::error::Error;
 
 use crate::api::handle::Handle;
@@ -47,6 +47,8 @@ pub(crate) enum AdminRequest {
     /// Set the replication factor and the minimum number of replicas for a write. 0 leaves a value
     /// unchanged.
     SetReplicas(u8, u8),
+    /// Prefer leaders in this zone, or in none if the name is empty.
+    SetLeaderZone(String),
     /// Accept that this node may have lost data, so that it counts towards quorums again with the
     /// data it has.
     AcceptLoss,
@@ -137,6 +139,12 @@ fn success_message(request: &AdminRequest, member_count: Option<usize>) -> Strin
             ),
             _ => format!("creating {count} replicas of each key"),
         },
+        AdminRequest::SetLeaderZone(zone) if zone.is_empty() => {
+            "leaders are spread over all members".to_owned()
+        }
+        AdminRequest::SetLeaderZone(zone) => {
+            format!("members in zone {zone} lead their slots while they are available")
+        }
         AdminRequest::AcceptLoss => {
             "this node now counts towards quorums with the data it has".to_owned()
         }
@@ -198,6 +206,12 @@ fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, Str
         }
         AdminRequest::SetReplicas(count, write_replicas_min) => {
             Ok(Change::SetReplicas { count: *count, acks_min: NonZeroU8::new(*write_replicas_min) })
+        }
+        AdminRequest::SetLeaderZone(zone) => {
+            if !zone.is_empty() && state.topology.members.iter().all(|it| it.zone != *zone) {
+                return Err(format!("no member was started with --zone {zone:?}"));
+            }
+            Ok(Change::SetLeaderZone(ZoneId::of(zone)))
         }
         AdminRequest::AcceptLoss => {
             let local = local?;

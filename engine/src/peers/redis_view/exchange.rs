@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement};
+use gridkv_cluster::wire::ports::{ClientState, NodePorts, PortAnnouncement};
 use gridkv_cluster::{Instant, NodeId};
 
 /// Time after which an unacknowledged announcement is sent again.
@@ -31,7 +31,13 @@ pub(super) struct Exchange {
 
 impl Exchange {
     pub(super) fn new(run_id: u64, ports: NodePorts) -> Self {
-        let local = PortAnnouncement { run_id, sequence: 1, map_digest: 0, ports };
+        let local = PortAnnouncement {
+            run_id,
+            sequence: 1,
+            map_digest: 0,
+            ports,
+            clients: ClientState::default(),
+        };
         Self { local, peers: BTreeMap::new() }
     }
 
@@ -55,6 +61,13 @@ impl Exchange {
     pub(super) fn set_map_digest(&mut self, digest: u64) {
         self.local.sequence += u64::from(self.local.map_digest != digest);
         self.local.map_digest = digest;
+    }
+
+    /// Returns true if the state has changed.
+    pub(super) fn set_clients(&mut self, clients: ClientState) -> bool {
+        let is_new = std::mem::replace(&mut self.local.clients, clients) != clients;
+        self.local.sequence += u64::from(is_new);
+        is_new
     }
 
     /// Records an announcement, which is a reply if `acked_sequence` is set. Returns true if it is

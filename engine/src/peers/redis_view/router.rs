@@ -13,11 +13,12 @@
 //!   change could let a pipelined request overtake a redirected one on the same key.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gridkv_cluster::model::token::slot_set::{AtomicSlotSet, SlotSet};
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement, PortSet};
+use gridkv_cluster::wire::ports::{ClientState, NodePorts, PortAnnouncement, PortSet};
 use gridkv_cluster::{Instant, NodeId, Slot, Token};
 
 use super::exchange::Exchange;
@@ -96,6 +97,10 @@ pub(crate) struct Router {
     /// Locked only to copy or replace the pointer.
     routes: Mutex<Arc<Routes>>,
     inputs: Mutex<Inputs>,
+    /// Whether a client has used Sentinel discovery on this node, without and with TLS.
+    discovery_use: [AtomicBool; 2],
+    /// Whether a client has done so on another member.
+    has_remote_discovery: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -111,7 +116,31 @@ impl Router {
     /// Creates a router with an empty map. `run_id` must differ between the processes of a node.
     pub(crate) fn new(run_id: u64, ports: NodePorts, masters: Vec<Arc<CorePort>>) -> Self {
         let inputs = Inputs { exchange: Exchange::new(run_id, ports.clone()), leaders: None };
-        Self { ports, masters, routes: Mutex::default(), inputs: Mutex::new(inputs) }
+        Self {
+            ports,
+            masters,
+            routes: Mutex::default(),
+            inputs: Mutex::new(inputs),
+            discovery_use: Default::default(),
+            has_remote_discovery: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that a client has used Sentinel discovery.
+    pub(crate) fn on_discovery(&self, is_tls: bool) {
+        self.discovery_use[usize::from(is_tls)].store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this node's Sentinel clients use TLS, or `None` if it has had none.
+    pub(crate) fn discovery_uses_tls(&self) -> Option<bool> {
+        let is_used =
+            |is_tls: &bool| self.discovery_use[usize::from(*is_tls)].load(Ordering::Relaxed);
+        [true, false].into_iter().find(is_used)
+    }
+
+    /// Returns true if discovery may have led a client to this node.
+    pub(crate) fn may_be_discovered(&self) -> bool {
+        self.discovery_uses_tls().is_some() || self.has_remote_discovery.load(Ordering::Relaxed)
     }
 
     /// Installs the map of a standalone node, which never changes.
@@ -135,6 +164,8 @@ impl Router {
         announcement: PortAnnouncement,
         acked_sequence: Option<u64>,
     ) {
+        self.has_remote_discovery
+            .fetch_or(announcement.clients.serves_discovery, Ordering::Relaxed);
         let mut inputs = lock(&self.inputs);
         if inputs.exchange.on_announcement(node, announcement, acked_sequence) {
             inputs.leaders = None;
@@ -143,9 +174,11 @@ impl Router {
 
     /// Rebuilds the map if its inputs have changed. Returns the members to which
     /// [`Router::announcement`] must be sent.
-    pub(crate) fn update(&self, now: Instant, leaders: Leaders) -> Vec<NodeId> {
+    pub(crate) fn update(&self, now: Instant, leaders: Leaders, is_draining: bool) -> Vec<NodeId> {
         let Inputs { exchange, leaders: built_from } = &mut *lock(&self.inputs);
-        if !built_from.as_ref().is_some_and(|it| it.same_as(&leaders)) {
+        let serves_discovery = self.discovery_uses_tls().is_some();
+        let has_changed = exchange.set_clients(ClientState { is_draining, serves_discovery });
+        if has_changed || !built_from.as_ref().is_some_and(|it| it.same_as(&leaders)) {
             let mut peers = leaders.reachable.clone();
             peers.retain(|node| leaders.local.is_some_and(|local| local != *node));
             exchange.set_peers(&peers);
@@ -200,5 +233,7 @@ fn map_node(member: &Member, leaders: &Leaders, exchange: &Exchange) -> Option<M
         cluster_address: Some(member.address),
         ports: ports.filter(|it| it.plain.is_some() || it.tls.is_some())?,
         is_available: is_known && leaders.reachable.contains(&member.node()),
+        is_draining: announcement.is_some_and(|it| it.clients.is_draining),
+        is_preferred: leaders.topology.is_preferred_leader(member),
     })
 }

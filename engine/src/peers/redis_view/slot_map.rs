@@ -6,6 +6,7 @@
 //!
 //! - The ranges are in order, and cover either all slots or none.
 //! - No address is both a master and a replica, and only reachable nodes are either.
+//! - A draining node is neither, unless all nodes drain.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,9 +44,17 @@ pub(crate) struct MapNode {
     pub(crate) ports: NodePorts,
     /// True if the node is reachable and its current ports are known.
     pub(crate) is_available: bool,
+    pub(crate) is_draining: bool,
+    /// True if the node is in the leader zone.
+    pub(crate) is_preferred: bool,
 }
 
 impl MapNode {
+    /// Returns true if new clients should be sent to the node.
+    pub(crate) const fn takes_clients(&self) -> bool {
+        self.is_available && !self.is_draining
+    }
+
     pub(crate) fn group_count(&self) -> usize {
         self.ports.first_slots.len().max(1)
     }
@@ -107,7 +116,14 @@ pub(crate) struct SlotMap {
 
 impl SlotMap {
     pub(super) fn standalone(identity: u64, ports: NodePorts) -> Self {
-        let node = MapNode { identity, cluster_address: None, ports, is_available: true };
+        let node = MapNode {
+            identity,
+            cluster_address: None,
+            ports,
+            is_available: true,
+            is_draining: false,
+            is_preferred: false,
+        };
         let nodes = [(STANDALONE, node)].into();
         let mut map = Self { local: Some(STANDALONE), nodes, ranges: Vec::new() };
         map.push_run(0, SLOT_COUNT - 1, STANDALONE, &[]);
@@ -116,8 +132,13 @@ impl SlotMap {
 
     pub(super) fn new(leaders: &Leaders, nodes: BTreeMap<NodeId, MapNode>) -> Self {
         let mut map = Self { local: leaders.local, nodes, ranges: Vec::new() };
+        let all_drain = !map.nodes.values().any(MapNode::takes_clients);
         for (token, slot_count) in leaders.runs().filter(|_| leaders.local.is_some()) {
-            let available = |node: NodeId| map.nodes.get(&node).filter(|it| it.is_available);
+            let available = |node: NodeId| {
+                map.nodes
+                    .get(&node)
+                    .filter(|it| it.takes_clients() || (it.is_available && all_drain))
+            };
             let Some(leader) = leaders.leader(token, |it| available(it).is_some()) else { break };
             let mut replicas = leaders.replicas(token).to_vec();
             replicas.retain(|it| {
@@ -148,6 +169,18 @@ impl SlotMap {
             }
             first = last + 1;
         }
+    }
+
+    /// Returns the node that Sentinel discovery names among those that are `usable`: one in the leader
+    /// zone if possible, and this node before others. Each node picks a different other one first.
+    pub(crate) fn discovery_target(
+        &self,
+        usable: impl Fn(NodeId, &MapNode) -> bool,
+    ) -> Option<NodeId> {
+        let local = self.local?;
+        let nodes = self.nodes.range(local..).chain(self.nodes.range(..local));
+        let nodes = nodes.filter(|(id, it)| it.takes_clients() && usable(**id, it));
+        nodes.min_by_key(|(_, it)| !it.is_preferred).map(|(id, _)| *id)
     }
 
     pub(crate) fn master_of(&self, slot: Slot) -> Option<Group> {

@@ -84,6 +84,7 @@ fn ports(group_count: u16) -> NodePorts {
 struct Nodes {
     topology: Arc<Topology>,
     nodes: [(Router, Vec<Arc<CorePort>>); 3],
+    draining: Vec<u16>,
 }
 
 impl Nodes {
@@ -93,7 +94,7 @@ impl Nodes {
             let masters: Vec<_> = (0..number.into()).map(port).collect();
             (Router::new(1, ports(number), masters.clone()), masters)
         };
-        Self { topology: topology(), nodes: ALL.map(node) }
+        Self { topology: topology(), nodes: ALL.map(node), draining: Vec::new() }
     }
 
     fn router(&self, number: u16) -> &Router {
@@ -103,7 +104,11 @@ impl Nodes {
     /// Updates one node, and delivers its announcements and their replies.
     fn update(&self, number: u16, reachable: &[u16]) {
         let router = self.router(number);
-        for peer in router.update(Instant::ZERO, leaders(&self.topology, number, reachable)) {
+        for peer in router.update(
+            Instant::ZERO,
+            leaders(&self.topology, number, reachable),
+            self.draining.contains(&number),
+        ) {
             let (call, reply) = (router.announcement(), self.router(peer.0).announcement());
             router.on_announcement(peer, reply, Some(call.sequence));
             self.router(peer.0).on_announcement(NodeId(number), call, None);
@@ -221,7 +226,13 @@ fn outdated_and_invalid_announcements_are_ignored() {
     exchange.set_peers(&[NodeId(2)].into());
     let mut is_accepted = |run_id, sequence, first_slots: &[u16]| {
         let ports = NodePorts { first_slots: first_slots.to_vec(), ..ports(2) };
-        let announcement = PortAnnouncement { run_id, sequence, map_digest: 0, ports };
+        let announcement = PortAnnouncement {
+            run_id,
+            sequence,
+            map_digest: 0,
+            ports,
+            clients: Default::default(),
+        };
         exchange.on_announcement(NodeId(2), announcement, None)
     };
     assert!(is_accepted(1, 5, &[0, 9]) && !is_accepted(1, 4, &[0, 9]));
@@ -241,6 +252,21 @@ fn slot_set_finds_the_next_member() {
             assert_eq!(set.contains(token), (first..=last).contains(&slot));
             let start: Token = Slot::new(first).unwrap().first();
             assert_eq!(set.seek(token), (slot <= last).then_some(start.max(token)));
+        }
+    }
+}
+
+#[test]
+fn draining_node_is_left_out_unless_all_drain() {
+    let mut nodes = Nodes::new();
+    for (draining, expected) in [(&[2][..], &[1, 3][..]), (&ALL, &ALL), (&[], &ALL)] {
+        nodes.draining = draining.to_vec();
+        nodes.converge(&ALL);
+        for number in ALL {
+            let map = &nodes.router(number).routes().map;
+            let groups = map.ranges.iter().flat_map(|it| it.replicas.iter().chain([&it.master]));
+            let named: BTreeSet<u16> = groups.map(|group| group.node.0).collect();
+            assert_eq!(Vec::from_iter(named), expected, "on {number} while {draining:?} drain");
         }
     }
 }

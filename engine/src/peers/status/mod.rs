@@ -151,6 +151,8 @@ pub(crate) struct Status {
     /// The peer protocol version that all members use.
     pub(crate) protocol: u16,
     pub(crate) replicas: u8,
+    /// The zone in which leaders are preferred, if it has members.
+    pub(crate) leader_zone: Option<String>,
     /// One of `serving`, `frozen` (a topology change is in progress), `empty` (the node has a new
     /// store that is not yet in the topology), `recovering` (it is recovering writes that it may have
     /// lost), `joining`, `forming` (it listens for an existing cluster of this name before
@@ -237,6 +239,7 @@ impl Status {
             status.epoch = topology.epoch;
             status.protocol = topology.version;
             status.replicas = topology.replica_count;
+            status.leader_zone = topology.preferred_leaders().next().map(|it| it.zone.clone());
             status.migrating_slots = topology.migrating_count();
             let leaving = topology.leaving.iter().filter_map(|it| topology.by_node(NodeId(*it)));
             status.leaving = leaving.map(|member| member.name.clone()).collect();
@@ -254,7 +257,7 @@ impl Status {
         Ok(status)
     }
 
-    /// Adds the topology members, followed by the nodes that are known only through gossip.
+    /// Adds the topology members, followed by the live nodes that are known only through gossip.
     fn add_members(
         &mut self,
         control: &ControlStatus,
@@ -295,8 +298,11 @@ impl Status {
         }
         for (id, member) in swim_members {
             let cluster_state = control.cluster_state.as_ref();
-            if cluster_state.is_none_or(|it| it.topology.member(member.id).is_none()) {
-                let is_live = matches!(member.state, State::Alive | State::Suspect);
+            let is_live = matches!(member.state, State::Alive | State::Suspect);
+            // A former member that is gone needs no attention.
+            if cluster_state.is_none_or(|it| it.topology.member(member.id).is_none())
+                && (is_live || id == control.local_id)
+            {
                 self.members.push(MemberStatus {
                     id: member.id.to_string(),
                     identity: member.id.to_string(),
@@ -454,10 +460,13 @@ pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
     }
     let is_member = member.state().is_some_and(|state| state.local.is_some());
     let last_problem = host.cluster().and_then(|cluster| cluster.links.last_problem());
-    (!is_member).then(|| match last_problem {
-        Some(last_problem) => format!("not a member of the cluster yet: {last_problem}"),
-        None => "not a member of the cluster yet".to_owned(),
-    })
+    let problem = last_problem.map_or_else(String::new, |problem| format!(": {problem}"));
+    // Nodes that all have seeds wait for each other forever.
+    let remedy = match member.state() {
+        None => "; if no member exists yet, start one node once with --bootstrap",
+        Some(_) => "",
+    };
+    (!is_member).then(|| format!("not a member of the cluster yet{problem}{remedy}"))
 }
 
 /// One Prometheus sample.

@@ -108,7 +108,7 @@ fn is_safe_host(host: &str, config: &Config) -> bool {
     };
     let unbracketed = name.trim_start_matches('[').trim_end_matches(']');
     let name = name.trim_end_matches('.').to_ascii_lowercase();
-    let announced = [&config.announce, &config.cluster.announce];
+    let announced = [&config.announce, &config.announce_tls, &config.cluster.announce];
     unbracketed.parse::<IpAddr>().is_ok()
         || !name.contains('.')
         || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain))

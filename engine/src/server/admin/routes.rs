@@ -78,21 +78,22 @@ fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
 }
 
 /// The paths of [`post`].
-pub(super) const OPERATIONS: [&str; 9] = [
+pub(super) const OPERATIONS: [&str; 10] = [
     "/drain",
     "/leave",
     "/remove",
     "/revoke",
     "/cancel",
     "/replicas",
+    "/leaders",
     "/repair",
     "/recover",
     "/snapshot",
 ];
 
 /// The query parameters of [`post`].
-const PARAMETERS: [&str; 8] =
-    ["accept_loss", "count", "force", "id", "member", "min_acks", "name", "undo"];
+const PARAMETERS: [&str; 9] =
+    ["accept_loss", "count", "force", "id", "member", "min_acks", "name", "undo", "zone"];
 
 /// Executes an operator command sent by `gridkv drain`, `leave`, `remove` and similar subcommands.
 pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
@@ -125,6 +126,10 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
         ("/remove" | "/revoke" | "/cancel", None) => {
             return Ok(Response::line(400, "missing parameter member=NAME"));
         }
+        ("/leaders", _) => match param("zone") {
+            Some(zone) => AdminRequest::SetLeaderZone(zone),
+            None => return Ok(Response::line(400, "missing parameter zone=NAME")),
+        },
         ("/replicas", _) => {
             // A missing parameter becomes 0: refused for `count`, unchanged for `min_acks`.
             let number = |name| param(name).map_or(Some(0), |text| text.parse::<u8>().ok());

@@ -62,6 +62,8 @@ pub(crate) struct ClientProfile {
     pub(crate) last_command: Option<&'static Command>,
     /// True once it has sent a command on keys or channels.
     pub(crate) has_used_data: bool,
+    /// True once it has asked for the master, as of a Sentinel.
+    pub(crate) has_used_discovery: bool,
     /// The kind of server that it takes this node for.
     pub(crate) expects: Expectation,
     /// True if the connection must be closed once its replies are sent.
@@ -154,6 +156,7 @@ impl Client {
             active_at: now,
             last_command: None,
             has_used_data: false,
+            has_used_discovery: false,
             expects: Expectation::Unknown,
             wants_close: false,
             is_blocked: false,

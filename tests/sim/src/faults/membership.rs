@@ -9,7 +9,7 @@
 use std::num::NonZeroU8;
 use std::time::Duration;
 
-use gridkv_cluster::topology::{Change, Topology};
+use gridkv_cluster::topology::{Change, Topology, ZoneId};
 use gridkv_cluster::{MemberId, NodeId};
 
 use crate::world::World;
@@ -84,6 +84,7 @@ impl Departure {
 impl World {
     /// Starts a membership change unless one is in progress. Returns `true` if it started one.
     pub(super) fn start_membership_change(&mut self, node: usize) -> bool {
+        self.maybe_move_leaders();
         let are_all_members = self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| process.node_id().is_some());
         // A former member that is still rejoining cannot leave yet.
@@ -263,6 +264,16 @@ impl World {
         self.report.count("changes: a mistake");
         self.trace.log(self.now, || format!("operator removes n{other} by mistake"));
         self.request_change(Change::Remove { id: mistaken.id.0 }, Some(mistaken.id));
+    }
+
+    /// Sometimes sets another leader zone, which may have no members.
+    fn maybe_move_leaders(&mut self) {
+        if self.options.has_zones && self.injector.rng.bool() {
+            let zone = format!("zone-{}", self.injector.rng.u8(..4));
+            self.report.count("changes: LeaderZone");
+            self.trace.log(self.now, || format!("operator prefers leaders in {zone}"));
+            self.request_change(Change::SetLeaderZone(ZoneId::of(&zone)), None);
+        }
     }
 
     /// Requests a change from any member except `except`.

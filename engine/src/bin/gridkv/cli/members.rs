@@ -1,10 +1,10 @@
-//! `gridkv drain`, `leave`, `remove`, `revoke`, `cancel`, `replicas`, `repair` and `recover`:
-//! subcommands that modify a running cluster.
+//! `gridkv drain`, `leave`, `remove`, `revoke`, `cancel`, `replicas`, `leaders`, `repair` and
+//! `recover`: subcommands that modify a running cluster.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgGroup, ArgMatches, Command};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a leaving node may fail to report its status, as it does during shutdown.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn commands() -> [Command; 8] {
+pub(super) fn commands() -> [Command; 9] {
     let member =
         |help: &'static str| Arg::new("member").value_name("NODE").required(true).help(help);
     let no_wait = switch("no-wait", "returns without waiting for completion");
@@ -64,6 +64,11 @@ pub(super) fn commands() -> [Command; 8] {
             .about("changes the replication factor of the cluster")
             .arg(Arg::new("count").value_name("N").required(true).help("replicas per key, 1 to 16"))
             .arg(flag("min-acks", "M", min_acks)),
+        Command::new("leaders")
+            .about("places the leaders of the slots, and the clients of Sentinel discovery")
+            .arg(flag("zone", "ZONE", "prefers the members that were started with this --zone"))
+            .arg(switch("anywhere", "spreads them over all members, which is the default"))
+            .group(ArgGroup::new("place").args(["zone", "anywhere"]).required(true)),
         Command::new("repair")
             .about("runs anti-entropy on all replicas now (exit status 1 if some may still differ)")
             .arg(no_wait),
@@ -90,6 +95,10 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
             format!("/revoke?member={}&accept_loss={accepts_loss}", encoded_member(matches))
         }
         "cancel" => format!("/cancel?member={}", encoded_member(matches)),
+        "leaders" => {
+            let zone = optional(matches, "zone").unwrap_or_default();
+            format!("/leaders?zone={}", utf8_percent_encode(zone, NON_ALPHANUMERIC))
+        }
         "recover" => "/recover".to_owned(),
         "replicas" => {
             // 0 leaves the minimum unchanged.

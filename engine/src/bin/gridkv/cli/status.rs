@@ -118,6 +118,9 @@ fn format_status(status: &Value) -> String {
     for name in ["node", "cluster", "epoch", "protocol", "replicas"] {
         let _ = write!(out, "{name} {}  ", display(&status[name]));
     }
+    if let Some(zone) = status["leader_zone"].as_str() {
+        let _ = write!(out, "leaders in {zone}  ");
+    }
     let _ = writeln!(out, "{}", display(&status["state"]));
     if let Some(reason) = status["refused"].as_str() {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");

@@ -1,11 +1,12 @@
 //! The commands and events with which clients of Redis Sentinel find a live node.
 //!
-//! Every node serves every key, so a node names itself as the master, and the other reachable nodes
-//! as both sentinels and replicas. A client that gets a reply thus never waits for failure
-//! detection. A node that is stopping or cut off names no master, and clients ask the next one.
+//! Every node serves every key, so a node normally names itself as the master, and the other
+//! reachable nodes as both sentinels and replicas. A client that gets a reply thus never waits for
+//! failure detection. A node that is draining, or outside the leader zone, names another one. A node
+//! that is cut off names no master, and clients ask the next one.
 //!
 //! Many clients ask again only after losing their connection, which is why Sentinel disconnects the
-//! clients of a demoted master. A node that is cut off does the same: see [`Demotion`].
+//! clients of a demoted master. A node that no longer names itself does the same: see [`Demotion`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ use gridkv_core::resp::failure::Failure;
 
 use super::mode::Expectation;
 use crate::peers::redis_view::router::Routes;
-use crate::peers::redis_view::slot_map::MapNode;
+use crate::peers::redis_view::slot_map::{MapNode, SlotMap};
 use crate::server::Server;
 use crate::server::commands::reply::ReplyExt as _;
 use crate::server::commands::{Result, SessionCall};
@@ -32,12 +33,33 @@ use crate::server::state::ServerState;
 /// named itself before it noticed that.
 const REPEAT_DELAY: Duration = Duration::from_secs(5);
 
-/// A core checks at this interval whether it is cut off.
+/// A core checks at this interval whether it is demoted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns true if clients should use this node.
-fn is_eligible(state: &ServerState) -> bool {
-    is_connected(state) && !state.node.draining.load(Ordering::Acquire)
+/// The node that clients should use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Master {
+    Local,
+    Other(NodeId),
+}
+
+/// Chooses the master for clients with or without TLS, or for either kind.
+fn choose_master(state: &ServerState, map: &SlotMap, is_tls: Option<bool>) -> Option<Master> {
+    if !is_connected(state) {
+        return None;
+    }
+    let is_draining = state.node.draining.load(Ordering::Acquire);
+    let cluster = state.core.replication.as_ref().and_then(|it| it.state());
+    let usable = |id, node: &MapNode| match Some(id) == map.local {
+        true => !is_draining,
+        false => {
+            (is_draining || node.is_preferred)
+                && is_tls.is_none_or(|is_tls| node.port_set(is_tls).is_some())
+                && cluster.is_some_and(|it| !it.suspected.contains(&id))
+        }
+    };
+    let other = map.discovery_target(usable).filter(|id| Some(*id) != map.local);
+    other.map(Master::Other).or_else(|| (!is_draining).then_some(Master::Local))
 }
 
 fn is_connected(state: &ServerState) -> bool {
@@ -51,6 +73,7 @@ fn is_connected(state: &ServerState) -> bool {
 }
 
 /// A node as one connection sees it.
+#[derive(Clone)]
 struct Instance {
     identity: u64,
     endpoint: Endpoint,
@@ -70,36 +93,50 @@ impl Instance {
     }
 }
 
-/// Returns this node and the other reachable ones, after checking the name of the service.
-fn discover(call: &SessionCall<'_, '_>) -> Result<(Instance, Vec<Instance>)> {
-    let (node, client) = (&call.state.node, &call.client);
-    if call.arguments.get(2).is_some_and(|name| *name != node.config.sentinel_name.as_bytes()) {
-        return Err(Failure::text("ERR No such master with that name (option sentinel_name)"));
-    }
-    call.state.shared.sentinel_use[usize::from(client.is_tls)].store(true, Ordering::Relaxed);
-    let (map, ports) = (&node.router().routes().map, &node.router().ports);
-    let ports = if client.is_tls { &ports.tls } else { &ports.plain };
-    let ports = ports.as_ref().ok_or_else(|| Failure::text("ERR this node has no TCP port"))?;
-    let mut endpoint = ports.main.clone();
-    if let Some(reached) = client
-        .local_address
-        .as_ref()
-        .and_then(|it| it.tcp())
-        .filter(|_| node.config.announce.is_none())
-    {
-        let port = if client.core_port.is_some() { endpoint.port } else { reached.port() };
-        endpoint = Endpoint { port, ..reached.into() };
-    }
-    let identity = map.local.and_then(|it| map.nodes.get(&it)).map_or(0, |it| it.identity);
-    let others = map.nodes.values().filter(|it| it.is_available && it.identity != identity);
-    let others = others.filter_map(|it| Instance::of(it, client.is_tls));
-    Ok((Instance { identity, endpoint }, others.collect()))
+/// The nodes as one connection sees them.
+struct Discovery {
+    local: Instance,
+    /// The other nodes that take clients.
+    others: Vec<Instance>,
+    master: Option<Instance>,
 }
 
-fn check_eligible(state: &ServerState) -> Result {
-    let text =
-        "MASTERDOWN this node is starting, stopping or cut off from its cluster; ask another one";
-    if is_eligible(state) { Ok(()) } else { Err(Failure::text(text)) }
+impl Discovery {
+    /// Fails if the request names another service.
+    fn new(call: &mut SessionCall<'_, '_>) -> Result<Self> {
+        let (node, client) = (&call.state.node, &mut *call.client);
+        let name = call.arguments.get(2);
+        if name.is_some_and(|name| *name != node.config.sentinel_name.as_bytes()) {
+            return Err(Failure::text("ERR No such master with that name (option sentinel_name)"));
+        }
+        let is_tls = client.is_tls;
+        client.has_used_discovery = true;
+        node.router().on_discovery(is_tls);
+        let (map, ports) = (&node.router().routes().map, &node.router().ports);
+        let ports = if is_tls { &ports.tls } else { &ports.plain };
+        let ports = ports.as_ref().ok_or_else(|| Failure::text("ERR this node has no TCP port"))?;
+        let mut endpoint = ports.main.clone();
+        let reached = client.local_address.as_ref().and_then(|it| it.tcp());
+        if let Some(reached) = reached.filter(|_| node.config.announced(is_tls).is_none()) {
+            let port = if client.core_port.is_some() { endpoint.port } else { reached.port() };
+            endpoint = Endpoint { port, ..reached.into() };
+        }
+        let identity = map.local.and_then(|it| map.nodes.get(&it)).map_or(0, |it| it.identity);
+        let local = Instance { identity, endpoint };
+        let others = map.nodes.values().filter(|it| it.takes_clients() && it.identity != identity);
+        let others = others.filter_map(|it| Instance::of(it, is_tls)).collect();
+        let master = choose_master(call.state, map, Some(is_tls)).and_then(|master| match master {
+            Master::Local => Some(local.clone()),
+            Master::Other(id) => Instance::of(map.nodes.get(&id)?, is_tls),
+        });
+        Ok(Self { local, others, master })
+    }
+
+    fn require_master(&self) -> Result<&Instance> {
+        let text = "MASTERDOWN this node is starting, stopping or cut off from its cluster; ask \
+                    another one";
+        self.master.as_ref().ok_or_else(|| Failure::text(text))
+    }
 }
 
 /// `SENTINEL GET-MASTER-ADDR-BY-NAME name`
@@ -108,8 +145,9 @@ pub(crate) fn master_address(call: &mut SessionCall<'_, '_>) -> Result {
         call.reply.null_array();
         return Ok(());
     }
-    let Endpoint { host, port } = discover(call)?.0.endpoint;
-    check_eligible(call.state).map(|()| call.reply.bulk_array(&[host, port.to_string()]))
+    let Endpoint { host, port } = Discovery::new(call)?.require_master()?.endpoint.clone();
+    call.reply.bulk_array(&[host, port.to_string()]);
+    Ok(())
 }
 
 /// `SENTINEL MASTERS` and `SENTINEL MASTER name`. To make it try the next node, redis-py needs a
@@ -118,40 +156,41 @@ pub(crate) fn masters(call: &mut SessionCall<'_, '_>) -> Result {
     if call.arguments.len() == 2 {
         call.client.on_sentinel_probe()?;
     }
-    let (local, others) = discover(call)?;
+    let discovery = Discovery::new(call)?;
     if call.arguments.len() == 2 {
         call.reply.array(1);
     } else {
-        check_eligible(call.state)?;
+        discovery.require_master()?;
     }
-    let count = others.len().to_string();
+    let count = discovery.others.len().to_string();
     let fields = [
         ("name", &call.state.node.config.sentinel_name[..]),
-        ("flags", if is_eligible(call.state) { "master" } else { "s_down,master" }),
+        ("flags", if discovery.master.is_some() { "master" } else { "s_down,master" }),
         ("role-reported", "master"),
         ("config-epoch", "0"),
         ("num-slaves", &count),
         ("num-other-sentinels", &count),
         ("quorum", "1"),
     ];
-    local.write(&mut call.reply, &fields);
+    discovery.master.unwrap_or(discovery.local).write(&mut call.reply, &fields);
     Ok(())
 }
 
 /// `SENTINEL SENTINELS name` and `SENTINEL REPLICAS name`
 pub(crate) fn other_nodes(call: &mut SessionCall<'_, '_>) -> Result {
-    let (Instance { endpoint: Endpoint { host, port }, .. }, mut others) = discover(call)?;
-    let (port, are_sentinels) = (port.to_string(), is_keyword(call.arguments[1], "SENTINELS"));
-    if !are_sentinels && call.client.expects == Expectation::ProbedSentinel {
-        others.clear();
-    }
-    let role: &[_] = if are_sentinels {
+    let Discovery { local, mut others, master } = Discovery::new(call)?;
+    let master = master.unwrap_or_else(|| local.clone());
+    let (host, port) = (&master.endpoint.host, master.endpoint.port.to_string());
+    let role: &[_] = if is_keyword(call.arguments[1], "SENTINELS") {
         &[("flags", "sentinel")]
     } else {
+        others.extend((!call.state.node.draining.load(Ordering::Acquire)).then_some(local));
+        let lists_replicas = call.client.expects != Expectation::ProbedSentinel;
+        others.retain(|it| lists_replicas && it.identity != master.identity);
         &[
             ("flags", "slave"),
             ("master-link-status", "ok"),
-            ("master-host", &host),
+            ("master-host", host),
             ("master-port", &port),
         ]
     };
@@ -172,20 +211,23 @@ pub(crate) fn role(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Disconnects the clients of one core while it is cut off, so that they discover another node.
+/// Disconnects the clients of one core while it does not name itself, so that they discover another
+/// node. Each first receives the replies to the requests that have started.
 ///
 /// Discovery uses a separate connection, so Sentinel clients cannot be told from others. These
 /// connections stay open:
 ///
-/// - all, on a node that has never been used for discovery;
-/// - those at level `one`, which the node can still serve;
+/// - all, in a cluster that has never been used for discovery;
+/// - those at level `one`, which the node can still serve, unless it drains;
 /// - those that have used no key or channel, such as an operator's;
 /// - those that discovery cannot have led here: on a core port or a Unix socket, or opened after the
 ///   demotion. A client that knows only this node is thus disconnected once.
+///
+/// A draining node also closes the connections that were used only for discovery.
 #[derive(Default)]
 pub(crate) struct Demotion {
     checked_at: Option<Instant>,
-    was_cut_off: bool,
+    has_failed_check: bool,
     /// The time of the second failed check in a row. One may be due to a link that is reconnecting.
     demoted_at: Option<Instant>,
 }
@@ -196,65 +238,82 @@ impl Demotion {
             return;
         }
         self.checked_at = Some(state.now);
-        let is_used = state.shared.sentinel_use.iter().any(|it| it.load(Ordering::Relaxed));
-        let is_cut_off = is_used && !is_connected(state);
-        if !(std::mem::replace(&mut self.was_cut_off, is_cut_off) && is_cut_off) {
+        let router = state.node.router();
+        let master = || choose_master(state, &router.routes().map, None);
+        let is_demoted = router.may_be_discovered() && master() != Some(Master::Local);
+        if !(std::mem::replace(&mut self.has_failed_check, is_demoted) && is_demoted) {
             self.demoted_at = None;
             return;
         }
         let demoted_at = *self.demoted_at.get_or_insert(state.now);
+        let is_draining = state.node.draining.load(Ordering::Acquire);
         let count = server.close_if(|client| {
-            client.has_used_data
-                && client.consistency != Level::One
+            let is_selected = match client.has_used_data {
+                true => {
+                    (is_draining || client.consistency != Level::One)
+                        && client.connected_at <= demoted_at
+                }
+                false => is_draining && client.has_used_discovery,
+            };
+            is_selected
                 && client.core_port.is_none()
                 && client.address.tcp().is_some()
-                && client.connected_at <= demoted_at
                 && !client.wants_close
         });
         if count > 0 {
-            tracing::warn!(count, "cut off from the cluster: disconnecting clients for discovery");
+            let reason = match () {
+                () if is_draining => "draining",
+                () if master().is_some() => "outside the leader zone",
+                () => "cut off from the cluster",
+            };
+            tracing::warn!(count, "{reason}: disconnecting clients for discovery");
         }
     }
 }
 
-/// Announces the loss of members to this node's subscribers. Jedis finds no other node without that.
+/// Tells this node's subscribers which node they should leave. Jedis finds no other without that.
 #[derive(Default)]
-pub(crate) struct LossAnnouncer {
+pub(crate) struct SwitchAnnouncer {
     routes: Arc<Routes>,
+    master: Option<Master>,
+    /// The members that no longer take clients, and when to announce that.
     pending: Vec<(Instant, NodeId, MapNode)>,
 }
 
-impl LossAnnouncer {
+impl SwitchAnnouncer {
     pub(crate) fn tick(&mut self, state: &mut ServerState) {
         let (node, now) = (Arc::clone(&state.node), state.now);
         let previous = std::mem::replace(&mut self.routes, node.router().routes());
+        // An event cannot depend on its subscriber. A node without Sentinel clients sends none.
+        let Some(is_tls) = node.router().discovery_uses_tls() else { return };
         let map = &self.routes.map;
-        let is_lost = |id: &NodeId| map.nodes.get(id).is_none_or(|it| !it.is_available);
-        for (id, lost) in
-            previous.map.nodes.iter().filter(|(id, it)| it.is_available && is_lost(id))
-        {
+        let is_lost = |id: &NodeId| {
+            Some(*id) != map.local && map.nodes.get(id).is_none_or(|it| !it.takes_clients())
+        };
+        let was_usable = previous.map.nodes.iter().filter(|(_, it)| it.takes_clients());
+        for (id, lost) in was_usable.filter(|(id, _)| is_lost(id)) {
             self.pending.extend([now, now + REPEAT_DELAY].map(|at| (at, *id, lost.clone())));
         }
-        // An event cannot depend on its subscriber. A node without Sentinel clients sends none.
-        let is_used =
-            |is_tls: &bool| state.shared.sentinel_use[usize::from(*is_tls)].load(Ordering::Relaxed);
-        let is_tls = [true, false].into_iter().find(is_used);
         let address = |node: &MapNode| {
-            let Endpoint { host, port } = Instance::of(node, is_tls?)?.endpoint;
+            let Endpoint { host, port } = Instance::of(node, is_tls)?.endpoint;
             Some(format!("{host} {port}"))
         };
-        for (_, _, lost) in
-            self.pending.extract_if(.., |it| it.0 <= now).filter(|it| is_lost(&it.1))
-        {
-            let local = map.local.and_then(|it| map.nodes.get(&it)).and_then(address);
-            let (name, Some(old), Some(new)) = (&node.config.sentinel_name, address(&lost), local)
-            else {
-                continue;
-            };
-            state.routing.router.announce(b"+sdown", &format!("master {name} {old}"));
-            if is_eligible(state) {
-                state.routing.router.announce(SWITCH_MASTER, &format!("{name} {old} {new}"));
+        let address_of = |master| match master {
+            Master::Local => address(map.nodes.get(&map.local?)?),
+            Master::Other(id) => address(map.nodes.get(&id)?),
+        };
+        let (name, master) = (&node.config.sentinel_name, choose_master(state, map, Some(is_tls)));
+        let mut left = Vec::new();
+        for (_, id, lost) in self.pending.extract_if(.., |it| it.0 <= now) {
+            if let Some(old) = address(&lost).filter(|_| is_lost(&id)) {
+                state.routing.router.announce(b"+sdown", &format!("master {name} {old}"));
+                left.push(old);
             }
+        }
+        let replaced = std::mem::replace(&mut self.master, master).filter(|it| Some(*it) != master);
+        left.extend(replaced.and_then(address_of).filter(|old| !left.contains(old)));
+        for (old, new) in left.iter().filter_map(|old| Some((old, address_of(master?)?))) {
+            state.routing.router.announce(SWITCH_MASTER, &format!("{name} {old} {new}"));
         }
     }
 }
