@@ -436,8 +436,8 @@ impl Config {
     }
 
     /// Returns the option that decides the address for clients with or without TLS, if it is set.
-    #[cfg(feature = "node")]
-    pub(crate) fn announced(&self, is_tls: bool) -> Option<&Endpoint> {
+    #[must_use]
+    pub fn announced(&self, is_tls: bool) -> Option<&Endpoint> {
         self.announce_tls.as_ref().filter(|_| is_tls).or(self.announce.as_ref())
     }
 

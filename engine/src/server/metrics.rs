@@ -48,10 +48,10 @@ async fn write_capacity(out: &mut String, handle: &Handle) -> Result<(), Error> 
     let limit = handle.caller().on_core(CONTROL_CORE, limit).await?;
     let help = "Limit on the memory of records and index; 0 if there is none.";
     metric(out, "max_memory_bytes", "gauge", help, limit.unwrap_or(0));
-    if let Some(space) = Snapshots::of(handle.node()).disk_space() {
+    if let Some([free_bytes, total_bytes]) = Snapshots::of(handle.node()).disk_space() {
         let help = "Free space on the file system of the data directory.";
-        metric(out, "disk_free_bytes", "gauge", help, space.free_bytes);
-        metric(out, "disk_total_bytes", "gauge", "Size of that file system.", space.total_bytes);
+        metric(out, "disk_free_bytes", "gauge", help, free_bytes);
+        metric(out, "disk_total_bytes", "gauge", "Size of that file system.", total_bytes);
     }
     Ok(())
 }

@@ -350,26 +350,16 @@ impl BackgroundWork for Snapshots {
     }
 }
 
-/// The size of a file system.
-#[cfg(feature = "node")]
-pub(crate) struct DiskSpace {
-    /// The space that an unprivileged process can still use.
-    pub(crate) free_bytes: u64,
-    pub(crate) total_bytes: u64,
-}
-
 #[cfg(feature = "node")]
 impl Snapshots {
-    /// Returns the space on the data directory's file system, if there is a data directory.
-    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
+    /// Returns the free and the total bytes of the data directory's file system, if there is one.
+    pub(crate) fn disk_space(&self) -> Option<[u64; 2]> {
         let space = rustix::fs::statvfs(self.data.upgrade()?.directory().path()).ok()?;
-        let [free_bytes, total_bytes] =
-            [space.f_bavail, space.f_blocks].map(|it| it.saturating_mul(space.f_frsize));
-        Some(DiskSpace { free_bytes, total_bytes })
+        Some([space.f_bavail, space.f_blocks].map(|it| it.saturating_mul(space.f_frsize)))
     }
 
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.disk_space().map(|space| space.free_bytes)
+        self.disk_space().map(|[free_bytes, _]| free_bytes)
     }
 
     pub(crate) fn metrics(&self) -> SnapshotMetrics {
