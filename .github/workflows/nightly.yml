@@ -48,7 +48,7 @@ jobs:
           - name: black box
             tier: nightly
             run: |
-              as-root cargo build --release --features gridkv/s3
+              as-root cargo build --release
               as-root python3 tests/blackbox target/release/gridkv --tier nightly
           - name: microbenchmarks
             tier: none

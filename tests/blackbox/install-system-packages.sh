@@ -19,15 +19,15 @@ debian+=(haproxy php-illuminate-queue php-illuminate-redis redis-server redis-to
 # Fault injection.
 debian+=(e2fsprogs iproute2 libfaketime mount util-linux)
 # The files in engine/dist.
-debian+=(binutils buildah openssl procps systemd)
-conda=(actionlint=1.7.12 docker-compose=5.5.1 rclone=1.73.3 typos=1.47.0 valkey-server=9.1)
+debian+=(binutils buildah curl openssl procps systemd)
+conda=(actionlint=1.7.12 docker-compose=5.5.1 rclone=1.73.3 seaweedfs=4.18 typos=1.47.0 valkey-server=9.1)
 # Hosted CI images have their own builds of these, and Ubuntu's chromium is a snap.
 command -v chromium >/dev/null || debian+=(chromium)
 command -v runc >/dev/null || debian+=(runc)
 command -v npm >/dev/null || conda+=(nodejs=22)
 if [ "$1" = nightly ]; then
-    debian+=(curl debian-archive-keyring debootstrap git jq tcl)
-    conda+=(cargo-deny=0.19.0 seaweedfs=4.18)
+    debian+=(debian-archive-keyring debootstrap git jq tcl)
+    conda+=(cargo-deny=0.19.0)
 fi
 
 export DEBIAN_FRONTEND=noninteractive

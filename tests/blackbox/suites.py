@@ -37,6 +37,8 @@ SUITES = [
     Suite("full", "deployments", "the image, Compose, Kubernetes and systemd files of engine/dist", "operations/deployments",
           needs=["buildah", "runc", "docker-compose", "dpkg-deb", "strip", "systemd-analyze", "haproxy", "rclone", MOUNT],
           isolated=True),
+    Suite("full", "s3", "snapshots in an S3-compatible store", "operations/s3.sh",
+          needs=["weed", "rclone", "redis-cli", "curl"], isolated=True),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
           ["--check"]),
 
@@ -56,8 +58,6 @@ SUITES = [
           ["--keys 20000"]),
     Suite("nightly", "monitoring", "the metrics, alerts and dashboard, with Prometheus", "operations/monitoring.py",
           needs=["prometheus", "promtool", "redis-benchmark"]),
-    Suite("nightly", "s3", "snapshots in an S3-compatible store", "operations/s3.sh",
-          needs=["weed", "rclone", "redis-cli", "curl"], isolated=True),
     Suite("nightly", "package", "the Debian package on a fresh system", "operations/package.sh",
           needs=["debootstrap", "dpkg-deb", "strip", "pkill", "redis-cli", "systemd-analyze", MOUNT]),
     Suite("nightly", "valkey-tests", "Valkey's own tests", "compatibility/valkey_tests.sh",
