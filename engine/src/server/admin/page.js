@@ -127,11 +127,11 @@
     chart("load", "Core utilization", percent, cores),
   ];
 
-  // `#` marks a numeric column, and `~` a column that is hidden on small screens.
+  // `#` marks a numeric column, `*` one whose text may wrap, and `~` one that is hidden on small screens.
   const table = (id, heads, rows, empty) => {
     const head = element("tr");
-    const kind = (name) => `${name.includes("#") ? "number" : ""} ${name.includes("~") ? "far" : ""}`;
-    for (const name of heads) head.append(element("th", name.replace(/[#~]/g, ""), { scope: "col", class: kind(name) }));
+    const kind = (name) => `${name.includes("#") ? "number" : ""} ${name.includes("*") ? "text" : ""} ${name.includes("~") ? "far" : ""}`;
+    for (const name of heads) head.append(element("th", name.replace(/[#*~]/g, ""), { scope: "col", class: kind(name) }));
     const body = rows.map((row) => {
       const line = element("tr");
       row.forEach((cell, at) => {
@@ -157,7 +157,7 @@
     if (all === null) return;
     const slowest = (at) => (all.p99_us[at] > 0 ? time(all.p99_us[at]) : "–");
     const rows = [
-      ["Requests per second", count(all.commands_per_second)],
+      ["Requests/s", count(all.commands_per_second)],
       ["p99 read latency", slowest(0), "slowest member"],
       ["p99 write latency", slowest(1), "slowest member"],
     ];
@@ -169,7 +169,7 @@
     find("own").textContent = overview.node ? `This node: ${overview.node}` : "This node";
     const slowest = (family) => (last && last.latencies[family] ? time(last.latencies[family][1]) : "–");
     const rows = [
-      ["Requests per second", count(overview.commands_per_second)],
+      ["Requests/s", count(overview.commands_per_second)],
       ["p99 read latency", slowest(0)],
       ["p99 write latency", slowest(1)],
       ["Keys", count(overview.live_keys)],
@@ -233,7 +233,7 @@
     table("databases", trim(["Database", "#Keys", "#Size", "#Requests/s", "Leader"]), overview.databases.map((it) =>
       trim([it.database, known(it.keys, count), known(it.bytes, bytes), count(it.commands_per_second), it.leader ?? (it.database === 0 ? "per slot" : "–")])), "");
     find("blocked").textContent = `Blocked clients: ${overview.blocked_clients}`;
-    table("awaited", trim(["Database", "Waiting for key", "#Clients", "Connected to"]), overview.awaited_keys.map((it) =>
+    table("awaited", trim(["Database", "*Waiting for key", "#Clients", "~Connected to"]), overview.awaited_keys.map((it) =>
       trim([it.database, it.key, count(it.clients), it.members.join(", ")])), "No client waits in a blocking command.");
   };
   const request = (words) => (words[0] === "EXEC" && words.length > 1 ? `EXEC: ${words.slice(1).join("; ")}` : words.join(" "));
@@ -255,10 +255,10 @@
     usage(overview);
     charts.forEach((draw) => draw(samples));
     cluster(overview, samples);
-    table("events", ["Time", "Event"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "No events since startup.");
-    table("hot", ["Database", "Key", "#Requests/s"], event.hot.map(([database, key, rate]) => [database, key, count(rate)]), "No recent requests.");
-    table("big", ["Database", "Key", "#Size"], event.big.map(([database, key, size]) => [database, key, bytes(size)]), "No key of 1 KiB or more is known.");
-    table("slow", ["Time", "#Duration", "Database", "Request", "Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.database, request(it.words), it.client]), "None.");
+    table("events", ["Time", "*Event"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "No events since startup.");
+    table("hot", ["Database", "*Key", "#Requests/s"], event.hot.map(([database, key, rate]) => [database, key, count(rate)]), "No recent requests.");
+    table("big", ["Database", "*Key", "#Size"], event.big.map(([database, key, size]) => [database, key, bytes(size)]), "No key of 1 KiB or more is known.");
+    table("slow", ["~Time", "#Duration", "Database", "*Request", "~Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.database, request(it.words), it.client]), "None.");
     find("config").textContent = event.config;
   };
 
