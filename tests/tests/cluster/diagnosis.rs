@@ -165,9 +165,10 @@ fn assert_backlog_is_found(node: &ServerProcess, bytes: u64) {
     wait_for("the size of its database is known", || {
         let status = status_of(node);
         let mut databases = status["databases"].as_array().unwrap().iter();
-        databases.any(|it| {
-            it["database"] == 5 && it["keys"] == 1 && it["bytes"].as_u64().is_some_and(is_close)
-        })
+        status["databases"][0]["bytes"].as_u64().is_some_and(|it| it < 1_000)
+            && databases.any(|it| {
+                it["database"] == 5 && it["keys"] == 1 && it["bytes"].as_u64().is_some_and(is_close)
+            })
     });
 }
 
@@ -182,6 +183,9 @@ fn fill_backlog(node: &ServerProcess, bytes: u64) {
     client.cmd("LRANGE consumed 0 -1");
     client.cmd("DEL consumed deleted");
     client.call(&["EVAL", "return ARGV[1]", "1", "absent", &value.repeat(20)]);
+    client.cmd_ok("SELECT 0");
+    // This key shares a shard with the backlog, whose pages must not count for it.
+    client.cmd_ok("SET {db5}small 1");
     client.cmd_ok("SELECT 6");
     client.call(&["EVAL", "redis.call('SET', KEYS[1], ARGV[1]:rep(100))", "1", "blob", &value]);
 }

@@ -6,6 +6,7 @@ use gridkv_storage::{Entry, Reporting, Stats, Step};
 
 use super::{Shard, Store};
 use crate::error::Result;
+use crate::root::PageKey;
 
 /// The bits of a token that the cursor of a client cannot represent.
 pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;
@@ -24,6 +25,10 @@ impl Shard {
     pub fn database_counts(&self) -> Option<DatabaseCounts> {
         let mut counts =
             self.replica.databases().divide(self.range, &self.replica.store().stats())?;
+        // The keys of hidden records and the pages of deleted collections belong to no database.
+        let key_bytes = counts[0].hidden_count * size_of::<PageKey>() as u64;
+        let unowned_bytes = key_bytes.saturating_add(self.owners.orphan_bytes());
+        counts[0].payload_bytes = counts[0].payload_bytes.saturating_sub(unowned_bytes);
         for (index, bytes) in self.owners.page_bytes().into_iter().enumerate().skip(1) {
             counts[0].payload_bytes = counts[0].payload_bytes.saturating_sub(bytes);
             counts[index].payload_bytes = counts[index].payload_bytes.saturating_add(bytes);
