@@ -148,10 +148,8 @@ impl MemoryStorage {
 
     /// Counts and reports a value that is about to be expired or evicted.
     fn record_removal(&mut self, slot: SlotRef, cause: RemovalCause) {
-        if is_hidden(self.table.item(slot).key()) {
-            return;
-        }
         match cause {
+            _ if is_hidden(self.table.item(slot).key()) => return,
             RemovalCause::Expired => self.counters.expired_count += 1,
             RemovalCause::Evicted => self.counters.evicted_count += 1,
         }
@@ -685,9 +683,9 @@ fn is_listed(item: Item<'_>, now: WallTime) -> bool {
 }
 
 fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
-    let key = item.key();
+    let (key, version, expires_at) = (item.key(), item.version(), item.expires_at());
     let payload_bytes = (key.len() + item.value().map_or(0, <[u8]>::len)) as u64;
-    Entry { token, key, version: item.version(), expires_at: item.expires_at(), payload_bytes }
+    Entry { token, key, version, expires_at, payload_bytes }
 }
 
 #[inline(always)]
