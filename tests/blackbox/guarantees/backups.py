@@ -4,7 +4,7 @@ import itertools
 import re
 import shutil
 
-from harness import Load, expect, until
+from harness import Load, corrupt, expect, until
 from registry import check
 
 # A --snapshot-to command. The file `mode` in its directory makes uploads fail or corrupts them.
@@ -46,14 +46,6 @@ def restore(cluster, arguments):
     node = cluster.standalone()
     succeed(cluster.cli("restore", *arguments, "--data", node.data))
     return node.start().ready()
-
-
-def corrupt(directory, text):
-    """Overwrites one byte of a stored value."""
-    path = next(path for path in sorted(directory.glob("shard-*/*.log")) if text in path.read_bytes())
-    with path.open("r+b") as file:
-        file.seek(path.read_bytes().index(text))
-        file.write(b"\xff")
 
 
 @check(nodes=[1], storage=["file"])

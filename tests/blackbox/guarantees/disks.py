@@ -1,25 +1,11 @@
 """The section "Disks" of GUARANTEES.md."""
 
-import contextlib
 import itertools
 import json
-import subprocess
 import time
 
-from harness import PATIENT, Load, expect, expect_none, failed, refused, until
+from harness import PATIENT, Load, expect, expect_none, failed, frozen, refused, until
 from registry import check
-
-# Not even SIGKILL ends a process that waits for a frozen file system. This script thaws it when its input is closed,
-# which also happens if the check is killed.
-FREEZE = """trap '' HUP INT TERM PIPE; fsfreeze --freeze "$0" || exit; echo; read -r line; fsfreeze --unfreeze "$0" """
-
-
-@contextlib.contextmanager
-def frozen(disk):
-    pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    with subprocess.Popen(["sh", "-c", FREEZE, disk], start_new_session=True, **pipes) as script:
-        expect(script.stdout.readline(), "cannot freeze a file system")
-        yield
 
 
 @check(nodes=[1, 3], storage=["file"], remedy=["restart and DEL", "DEL", "FLUSHALL"])
