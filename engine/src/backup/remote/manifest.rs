@@ -12,10 +12,7 @@
 //! ```
 
 use std::fmt;
-use std::fs::File;
-use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 
 use gridkv_storage::directory::{ClusterPart, SnapshotFiles, from_sealed_toml, to_sealed_toml};
 use serde::{Deserialize, Serialize};
@@ -228,14 +225,9 @@ impl UploadedFile {
         self.bytes - self.gap.map_or(0, |(start, end)| end - start)
     }
 
-    /// Writes the result of [`UploadedPart::fetch`] to an empty file. The gap becomes a hole.
-    pub fn write_to(&self, file: &File, stored: &[u8]) -> io::Result<()> {
-        let (start, end) = self.gap.unwrap_or_default();
-        let parts = usize::try_from(start).ok().and_then(|it| stored.split_at_checked(it));
-        let (head, tail) = parts.ok_or(io::ErrorKind::InvalidInput)?;
-        file.set_len(self.bytes)?;
-        file.write_all_at(head, 0)?;
-        file.write_all_at(tail, end)
+    /// Returns the range of offsets that the store leaves out. A copy has zeros there.
+    pub fn gap(&self) -> Range<u64> {
+        self.gap.map_or(0..0, |(start, end)| start..end)
     }
 
     /// A restore writes to the path, so it must not escape its directory.

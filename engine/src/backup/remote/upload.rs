@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 #[cfg(feature = "file")]
-use gridkv_storage::file::{has_damaged_records, unused_range};
+use gridkv_storage::file as format;
 
 use super::manifest::{
     SEGMENTS_FOLDER, SnapshotId, UploadManifest, UploadedFile, UploadedPart, list_parts, owner,
@@ -48,7 +48,7 @@ pub(super) fn upload(
     let mut segments = Segments::list(store, uploaded.clone())?;
     for (path, _) in &snapshot.segments {
         let bytes = read(path)?;
-        if has_damaged_records(&bytes) {
+        if format::has_damaged_records(&bytes) {
             tracing::error!(name = name.as_str(), path, "a snapshot file has damaged records");
             uploaded.is_damaged = true;
         }
@@ -91,7 +91,7 @@ impl<'a> Segments<'a> {
 
     /// Sends a segment without its unused range, unless the store has an intact copy.
     pub(super) fn store(&mut self, path: &str, mut bytes: Vec<u8>) -> Result<UploadedFile, String> {
-        let gap = unused_range(&bytes).unwrap_or_else(|| trailing_zeros(&bytes));
+        let gap = format::unused_range(&bytes).unwrap_or_else(|| trailing_zeros(&bytes));
         bytes.drain(gap.clone());
         let file = UploadedFile::segment(path, &bytes, gap);
         let name = file.segment_name().expect("the file is a segment");
@@ -139,13 +139,14 @@ fn put_and_verify(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), Stri
     Ok(())
 }
 
-/// The files of a custom backend have an unknown format and cannot be checked.
+/// The files of a custom backend have an unknown format and cannot be examined.
 #[cfg(not(feature = "file"))]
-const fn has_damaged_records(_: &[u8]) -> bool {
-    false
-}
+mod format {
+    pub(super) const fn has_damaged_records(_: &[u8]) -> bool {
+        false
+    }
 
-#[cfg(not(feature = "file"))]
-const fn unused_range(_: &[u8]) -> Option<Range<usize>> {
-    None
+    pub(super) const fn unused_range(_: &[u8]) -> Option<std::ops::Range<usize>> {
+        None
+    }
 }

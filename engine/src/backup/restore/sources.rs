@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -251,9 +251,15 @@ impl Scratch {
         let bytes = part.fetch(&*self.store, file)?;
         self.fetched_bytes.set(self.fetched_bytes.get() + file.stored_bytes());
         let path = self.path.join(&part.owner).join(&file.path);
-        std::fs::File::create(&path)
-            .and_then(|it| file.write_to(&it, &bytes))
-            .map_err(write_error(&path))
+        let gap = file.gap();
+        let start = usize::try_from(gap.start).expect("the gap starts within the fetched bytes");
+        let (head, tail) = bytes.split_at(start);
+        let write = |copy: std::fs::File| {
+            copy.set_len(file.bytes)?;
+            copy.write_all_at(head, 0)?;
+            copy.write_all_at(tail, gap.end)
+        };
+        std::fs::File::create(&path).and_then(write).map_err(write_error(&path))
     }
 }
 
