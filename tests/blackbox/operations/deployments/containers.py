@@ -44,7 +44,9 @@ class Image:
 
     def command(self, entrypoint, arguments):
         """Applies a container's overrides. An entry point also replaces the default arguments."""
-        return [*entrypoint, *(arguments or [])] if entrypoint else self.config["Entrypoint"] + (arguments or self.config["Cmd"] or [])
+        if entrypoint:
+            return entrypoint + (arguments or [])
+        return self.config["Entrypoint"] + (arguments or self.config["Cmd"] or [])
 
 
 class Container(Process):

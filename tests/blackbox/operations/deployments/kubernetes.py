@@ -51,7 +51,8 @@ class Namespace:
         expect_none({*self.pod, *self.container} - KNOWN, "fields are not tested")
         selectors = [it["spec"]["selector"] for kind in self.objects.values() for it in kind.values() if "spec" in it]
         labels = self.set["template"]["metadata"]["labels"]
-        expect_none((it for it in selectors if not it.get("matchLabels", it).items() <= labels.items()), "selectors miss the pods")
+        unmatched = (it for it in selectors if not it.get("matchLabels", it).items() <= labels.items())
+        expect_none(unmatched, "selectors miss the pods")
         targets = (port.get("targetPort", port["port"]) for service in self.services.values() for port in service["ports"])
         expect_none((port for port in targets if port not in {*self.ports, *self.ports.values()}), "ports lead nowhere")
         # No pod is ready without another one.

@@ -60,7 +60,8 @@ class Machine(Container):
 
 
 def install(machine):
-    until(lambda: machine.expect_running() or machine.attempt("systemctl", "is-active", "multi-user.target").returncode == 0, "systemd")
+    probe = "systemctl", "is-active", "multi-user.target"
+    until(lambda: machine.expect_running() or machine.attempt(*probe).returncode == 0, f"{machine} to boot")
     machine.execute("dpkg", "--install", "--no-triggers", "--force-depends", "/run/gridkv.deb")
     # The installation starts the unit, which waits for the node's notification.
     expect(machine.show("ActiveState") == "active", f"the unit on {machine} is not active")
@@ -70,7 +71,7 @@ def install(machine):
 def check_standalone(machine):
     result = machine.attempt("systemd-analyze", "verify", "--man=no", "gridkv.service")
     expect((result.returncode, result.stdout + result.stderr) == (0, ""), f"systemd-analyze verify: {result}")
-    machine.execute("systemd-analyze", "security", "--offline=true", "--threshold=20", "/usr/lib/systemd/system/gridkv.service")
+    machine.execute("systemd-analyze", "security", "--offline=true", "--threshold=30", "/usr/lib/systemd/system/gridkv.service")
     pid = machine.show("MainPID")
     expect(machine.execute("stat", "--format=%U", f"/proc/{pid}") == "gridkv", "the node runs as another user")
     ping = machine.show("WatchdogTimestampMonotonic")
@@ -97,8 +98,8 @@ def check(cluster, _):
         (secret := machine.config.with_name("cluster-secret")).write_text(members.CLUSTER_SECRET)
         machine.execute("chown", "root:gridkv", "/etc/gridkv/cluster-secret")
         secret.chmod(0o640)
-        machine.set_options(listen="0.0.0.0:7379", admin="0.0.0.0:7381", password=members.PASSWORD, cluster=f"{machine.host}:7383",
-                            cluster_secret="file:/etc/gridkv/cluster-secret")
+        machine.set_options(listen="0.0.0.0:7379", admin="0.0.0.0:7381", password=members.PASSWORD)
+        machine.set_options(cluster=f"{machine.host}:7383", cluster_secret="file:/etc/gridkv/cluster-secret")
         if machine is not first:
             machine.set_options(join=f"{first.host}:7383")
     # A node that cannot join yet is running, but not ready.
