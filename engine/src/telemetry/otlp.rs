@@ -309,7 +309,10 @@ mod tests {
                 "kind": kind,
                 "startTimeUnixNano": "1800000000000000001",
                 "endTimeUnixNano": "1800000000000005001",
-                "attributes": [{ "key": "db.key", "value": { "stringValue": "k\\xff" } }],
+                "attributes": [
+                    { "key": "db.key", "value": { "stringValue": "k\\xff" } },
+                    { "key": "db.namespace", "value": { "stringValue": "0" } },
+                ],
                 "status": status,
             })
         };

@@ -11,6 +11,9 @@ use crate::root::PageKey;
 /// The bits of a token that the cursor of a client cannot represent.
 pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;
 
+/// The key and the stamp of a page.
+const PAGE_OVERHEAD_BYTES: u64 = (size_of::<PageKey>() + size_of::<u32>()) as u64;
+
 /// The counts of keys, expiries and payload bytes, by database. They include expired keys that are
 /// still stored. The bytes include the pages of collections.
 pub type DatabaseCounts = [Stats; Database::COUNT];
@@ -25,9 +28,9 @@ impl Shard {
     pub fn database_counts(&self) -> Option<DatabaseCounts> {
         let mut counts =
             self.replica.databases().divide(self.range, &self.replica.store().stats())?;
-        // The keys of hidden records and the pages of deleted collections belong to no database.
-        let key_bytes = counts[0].hidden_count * size_of::<PageKey>() as u64;
-        let unowned_bytes = key_bytes.saturating_add(self.owners.orphan_bytes());
+        // The overhead of pages, and those of deleted collections, belong to no database.
+        let overhead_bytes = counts[0].hidden_count * PAGE_OVERHEAD_BYTES;
+        let unowned_bytes = overhead_bytes.saturating_add(self.owners.orphan_bytes());
         counts[0].payload_bytes = counts[0].payload_bytes.saturating_sub(unowned_bytes);
         for (index, bytes) in self.owners.page_bytes().into_iter().enumerate().skip(1) {
             counts[0].payload_bytes = counts[0].payload_bytes.saturating_sub(bytes);
