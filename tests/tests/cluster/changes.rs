@@ -289,7 +289,7 @@ fn converted_node_accepts_writes_during_the_copy() {
     assert!(alone.terminate().success());
 
     cluster.members[0].start();
-    cluster.members[0].connect().assert_error("SET early 1", "NOQUORUM");
+    cluster.members[0].wait_until_unready("too few replicas");
     cluster.members[1].start();
     cluster.wait_until_ready();
     let mut client = cluster.members[0].connect();
