@@ -25,6 +25,14 @@ pub use self::nodes::NodeTls;
 pub(crate) use self::nodes::quic_peer_key;
 pub use self::stream::{ClientFiles, ClientProblem, Stream, connect};
 
+/// Returns the cryptography of all TLS connections, which is that of *ring*. It has no post-quantum
+/// key exchange, for which rustls needs AWS-LC, a large C library.
+#[must_use]
+#[expect(deprecated, reason = "deprecated only for the lack of post-quantum algorithms")]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -128,7 +136,7 @@ impl PemFiles {
     }
 
     fn load_config(&self) -> Result<ServerConfig, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let chain = load_certificates(&self.certificate)?;
         let key =
             PrivateKeyDer::from_pem_file(&self.key).map_err(|it| file_error(&self.key, it))?;

@@ -46,7 +46,7 @@ impl NodeTls {
     ///
     /// Panics if the public key does not match the secret key.
     pub fn new(secret: &[u8; 32], public: &[u8; 32]) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(super::crypto_provider());
         let secret = PrivatePkcs8KeyDer::from([&SECRET_KEY_PREFIX[..], secret].concat());
         let key = provider.key_provider.load_private_key(PrivateKeyDer::Pkcs8(secret));
         let key = key.expect("any 32 bytes are a secret key");

@@ -58,11 +58,10 @@ pub fn connect(host: &str, socket: TcpStream, files: &ClientFiles) -> Result<Str
     if roots.is_empty() {
         return Err("no trusted CA certificates found: set SSL_CERT_FILE to a CA file".to_owned());
     }
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(Arc::new(super::crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(roots);
     let config = match &files.identity {
         Some((certificate, key)) => {
             let key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, error))?;

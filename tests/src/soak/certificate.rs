@@ -26,11 +26,10 @@ pub(super) fn renew(directory: &Path) -> Result<CertificateDer<'static>> {
 pub(super) fn verify(address: SocketAddr, certificate: &CertificateDer<'static>) -> Result<()> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;
-    let config =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let config = ClientConfig::builder_with_provider(gridkv_net::tls::crypto_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let socket = TcpStream::connect_timeout(&address, REPLY_TIMEOUT)?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let connection = ClientConnection::new(Arc::new(config), HOST.try_into()?)?;

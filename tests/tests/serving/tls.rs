@@ -80,7 +80,7 @@ impl Authority {
         let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&self.file("ca.pem"))).expect("the CA certificate is valid");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(gridkv_net::tls::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("the list is not empty")

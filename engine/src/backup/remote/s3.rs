@@ -26,7 +26,7 @@ pub(super) struct S3Store {
 impl S3Store {
     pub(super) fn open(bucket: &str, prefix: &str, limits: CallLimits) -> Result<Self, String> {
         // This fails if the application has already installed a provider, which works just as well.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = gridkv_net::tls::crypto_provider().install_default();
         let retry = RetryConfig { max_retries: RETRY_COUNT, ..RetryConfig::default() };
         // The default of 30 seconds is too short for a WAL segment on a slow link.
         let timeout =
