@@ -27,7 +27,7 @@ fn connect_to_database(node: &ServerProcess, database: u8) -> Client {
 }
 
 fn status_of(node: &ServerProcess) -> Json {
-    serde_json::from_str(&node.http_get("/status").1).unwrap()
+    serde_json::from_str(&node.http_get("/status").1).expect("the status is JSON")
 }
 
 fn status_text(node: &ServerProcess) -> String {
@@ -36,10 +36,10 @@ fn status_text(node: &ServerProcess) -> String {
 
 /// Returns the data of the status page.
 fn page_of(node: &ServerProcess) -> Json {
-    let mut stream = TcpStream::connect(node.admin).unwrap();
-    stream.write_all(b"GET /live HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
+    let mut stream = TcpStream::connect(node.admin).expect("the node is listening");
+    stream.write_all(b"GET /live HTTP/1.1\r\nHost: node\r\n\r\n").expect("the connection is open");
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
-    lines.find_map(|it| serde_json::from_str(it.strip_prefix("data: ")?).ok()).unwrap()
+    lines.find_map(|it| serde_json::from_str(it.strip_prefix("data: ")?).ok()).expect("an event")
 }
 
 /// Returns the numbers of timed reads and writes, once those of earlier replies are included.
@@ -110,14 +110,14 @@ fn check_slow_log(node: &mut ServerProcess) {
     ];
     assert_eq!(logged, expected.into());
     let is_transaction = |it: &Json| it["database"] == 2 && it["words"][1] == "HSET job";
-    assert!(page_of(node)["slow"].as_array().unwrap().iter().any(is_transaction));
+    assert!(page_of(node)["slow"].as_array().expect("a list").iter().any(is_transaction));
 }
 
 fn check_audit(node: &mut ServerProcess) {
     let mut client = connect_to_database(node, 3);
     client.cmd_ok("ACL SETUSER app on >secret ~* +@all");
     client.cmd_ok("AUTH app secret");
-    let address = client.stream().local_addr().unwrap();
+    let address = client.stream().local_addr().expect("a local address");
     let burst_count = 200;
     client.pipeline((0..burst_count).map(|_| "CLIENT KILL ID 999999".to_owned()));
     client.cmd_ok("FLUSHDB");
@@ -164,7 +164,7 @@ fn assert_backlog_is_found(node: &ServerProcess, bytes: u64) {
     });
     wait_for("the size of its database is known", || {
         let status = status_of(node);
-        let mut databases = status["databases"].as_array().unwrap().iter();
+        let mut databases = status["databases"].as_array().expect("a list").iter();
         status["databases"][0]["bytes"].as_u64().is_some_and(|it| it < 1_000)
             && databases.any(|it| {
                 it["database"] == 5 && it["keys"] == 1 && it["bytes"].as_u64().is_some_and(is_close)
@@ -343,7 +343,7 @@ fn member_gives_the_diagnosis_of_a_node() {
 
 /// Returns the entry of database 2 in a status, or null.
 fn queue_of(status: &Json) -> Json {
-    let mut databases = status["databases"].as_array().unwrap().iter();
+    let mut databases = status["databases"].as_array().expect("a list").iter();
     databases.find(|it| it["database"] == 2).cloned().unwrap_or_default()
 }
 
