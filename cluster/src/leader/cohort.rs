@@ -38,14 +38,19 @@ impl From<Slot> for Instance {
 }
 
 /// The cohort of each slot.
-#[derive(Default)]
 pub(super) struct Cohorts {
+    /// The number of shards of this node.
+    shard_count: u16,
     placement: Option<Arc<Placement>>,
     /// Indexed by slot number.
     lowest: Vec<Option<Slot>>,
 }
 
 impl Cohorts {
+    pub(super) const fn new(shard_count: u16) -> Self {
+        Self { shard_count, placement: None, lowest: Vec::new() }
+    }
+
     /// Returns true if the view has other cohorts. Takes time linear in the number of slots.
     pub(super) fn update(&mut self, view: &View) -> bool {
         if self.placement.as_ref().is_some_and(|it| Arc::ptr_eq(it, &view.placement)) {
@@ -55,6 +60,8 @@ impl Cohorts {
         let mut counts: Vec<_> = view.topology.members.iter().map(|it| it.shard_count).collect();
         counts.sort_unstable();
         counts.dedup();
+        // A cohort could span two cores of a node that is joining, or has returned with other shards.
+        let fits_this_node = counts.contains(&self.shard_count);
         let (mut cohorts, mut lowest, mut next) = (BTreeMap::new(), Vec::new(), Slot::new(0));
         while let Some(slot) = next {
             let set = view.placement.replica_set(slot.first());
@@ -66,7 +73,8 @@ impl Cohorts {
             let mut nodes = set.nodes().to_vec();
             nodes.get_mut(1..).unwrap_or_default().sort_unstable();
             let first = || *cohorts.entry((nodes, set.epoch(), shard_end)).or_insert(slot);
-            lowest.resize(usize::from(last) + 1, (!set.is_migrating()).then(first));
+            lowest
+                .resize(usize::from(last) + 1, (fits_this_node && !set.is_migrating()).then(first));
             next = Slot::new(last + 1);
         }
         std::mem::replace(&mut self.lowest, lowest) != self.lowest
@@ -155,5 +163,26 @@ impl<'a> Packed<'a> for SlotList<'a> {
     #[inline]
     fn read(archive: &'a [u8]) -> Option<Self> {
         Some(Self(archive))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::tests::topology;
+
+    #[test]
+    fn cohort_never_spans_shards_of_this_node() {
+        // Its members have one shard each.
+        let topology = Arc::new(topology(3, 3));
+        let view = View::new(Arc::clone(&topology), Arc::new(Placement::new(&topology)), None);
+        for shard_count in [1, 2, 5] {
+            let mut cohorts = Cohorts::new(shard_count);
+            assert!(cohorts.update(&view));
+            let shard = |slot: Slot| ShardRange::owner(slot.first(), shard_count).0;
+            let shared: Vec<_> = Slot::all().filter_map(|it| Some((it, cohorts.of(it)?))).collect();
+            assert!(shared.iter().all(|(slot, lowest)| shard(*slot) == shard(*lowest)));
+            assert_eq!(shared.is_empty(), shard_count > 1);
+        }
     }
 }

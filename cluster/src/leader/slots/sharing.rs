@@ -44,8 +44,9 @@ pub(super) struct CoreSharing {
 }
 
 impl CoreSharing {
-    pub(super) fn new(counter: u32, load_min: usize) -> Self {
-        let (cohorts, loaded_until, doubtful, blocked) = Default::default();
+    pub(super) fn new(counter: u32, load_min: usize, shard_count: u16) -> Self {
+        let (loaded_until, doubtful, blocked) = Default::default();
+        let cohorts = Cohorts::new(shard_count);
         Self { cohorts, load_min, loaded_until, slot_count: 0, doubtful, blocked, counter }
     }
 }

@@ -451,8 +451,9 @@ impl<R: Request> SlotRequests<R> {
 
 impl<R: Request> Slots<R> {
     /// Creates slots without heads. `seed` must differ for each core and process. Commands use
-    /// shared batches while at least `shared_load_min` slots have work in flight.
-    pub fn new(seed: u64, shared_load_min: usize) -> Self {
+    /// shared batches while at least `shared_load_min` slots have work in flight. `shard_count` is that
+    /// of the whole node.
+    pub fn new(seed: u64, shared_load_min: usize, shard_count: u16) -> Self {
         let mut rng = Rng::with_seed(seed);
         let origin = rng.u64(..);
         Self {
@@ -465,7 +466,7 @@ impl<R: Request> Slots<R> {
             outbox: Outbox::default(),
             buffers: Vec::new(),
             origin,
-            sharing: CoreSharing::new(origin as u32, shared_load_min),
+            sharing: CoreSharing::new(origin as u32, shared_load_min, shard_count),
             rng,
             avoided: BTreeMap::new(),
             has_avoided_changed: false,

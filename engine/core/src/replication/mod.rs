@@ -237,7 +237,7 @@ impl Replication {
             pool: RequestPool::default(),
             batches: outgoing::Batches::default(),
             awaiting: Vec::new(),
-            slots: Slots::new(seed, setup.shared_load_min),
+            slots: Slots::new(seed, setup.shared_load_min, shards.layout().shard_count),
             hosts: HostState::default(),
             order: ClientOrder::new(),
             log_reads: VecDeque::new(),

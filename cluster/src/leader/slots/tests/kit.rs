@@ -89,7 +89,8 @@ impl Trio {
                 coordinator.on_peer_clock(now, peer, now.wall);
                 coordinator.sample_response(now, peer, round.id);
             }
-            let (host, mut slots) = (Replica::default(), Slots::new(id.0.into(), shared_load_min));
+            let (host, mut slots) =
+                (Replica::default(), Slots::new(id.0.into(), shared_load_min, 1));
             slots.on_view(now, coordinator.view().unwrap());
             Member { id, host, slots, replica_state: ReplicaState::Serving, coordinator }
         };
@@ -228,7 +229,7 @@ impl Trio {
         let Member { host, slots, coordinator, .. } = &mut self.members[at];
         let parts: Vec<_> = host.log.range(1..).map(|(number, it)| (*number, it.clone())).collect();
         (*slots, host.is_waiting) =
-            (Slots::new(self.now.at.as_nanos(), self.shared_load_min), false);
+            (Slots::new(self.now.at.as_nanos(), self.shared_load_min, 1), false);
         let is_valid =
             slots.load_head(SLOT.into(), host.log.get(&0).map(Vec::as_slice), &parts, |_| TOKEN);
         for (instance, head) in &host.other_heads {
