@@ -90,14 +90,17 @@ pub enum ClientProblem {
 impl ClientProblem {
     /// Classifies an error of a [`Stream`].
     pub fn of(error: &io::Error) -> Option<Self> {
-        use AlertDescription::{BadCertificate, CertificateRequired, DecryptError, UnknownCA};
+        use AlertDescription::{
+            BadCertificate, CertificateRequired, CertificateUnknown, DecryptError, UnknownCA,
+        };
         use CertificateError::{BadSignature, UnknownIssuer};
         match error.get_ref()?.downcast_ref()? {
             rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
                 Some(Self::UnknownServer)
             }
             rustls::Error::AlertReceived(
-                CertificateRequired | UnknownCA | BadCertificate | DecryptError,
+                CertificateRequired | CertificateUnknown | UnknownCA | BadCertificate
+                | DecryptError,
             ) => Some(Self::ClientRejected),
             rustls::Error::InvalidMessage(_) => Some(Self::NotTls),
             _ => None,

@@ -298,6 +298,14 @@ fn tools_accept_a_ca_and_client_certificate() {
     let other_ca = untrusted.file("ca.pem").display().to_string();
     run_tool(&["status"], &["--ca", &other_ca]).assert_failure("with --ca");
     run_tool(&["status"], &["--ca", &ca]).assert_failure("with --cert and --key");
+    for tool in tools {
+        run_tool(tool, &[]).assert_failure("this port uses TLS");
+    }
+    let source = format!("rediss://{address}");
+    let mut verify = command(&["verify", &source, &address, "--ca", &ca, "--source-ca", &ca]);
+    verify.args(["--cert", &certificate, "--source-cert", &certificate]);
+    verify.args(["--key", &key, "--source-key", &key]);
+    run(verify).assert_success();
     run_tool(&["status"], &["--cert", &certificate]).assert_failure("needs both");
     node.stop();
 }

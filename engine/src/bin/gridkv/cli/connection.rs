@@ -10,7 +10,7 @@ use gridkv_net::tls::{self, ClientFiles};
 use percent_encoding::percent_decode_str;
 use socket2::{SockRef, TcpKeepalive};
 
-use super::tls::{Explained, node_files};
+use super::tls::{Explained, Plain, node_files};
 
 /// How long a server may be silent while a reply is due.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub(super) fn open_stream(
     }
     let stream = connect_tcp(endpoint).map_err(connect_error)?;
     set_timeouts(SockRef::from(&stream)).map_err(connect_error)?;
-    let Some(files) = tls else { return Ok(Box::new(stream)) };
+    let Some(files) = tls else { return Ok(Box::new(Plain::new(stream))) };
     let host = host_of(endpoint).trim_matches(['[', ']']);
     Ok(Box::new(Explained(tls::connect(host, stream, files)?)))
 }
@@ -341,15 +341,12 @@ pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns a node's reply to `INFO server`.
 pub(super) fn server_info(address: &str) -> Result<String, String> {
-    let parsed = Address::of_node(address)?;
-    let (address_has_tls, mut connection) = (parsed.tls.is_some(), Connection::open(&parsed)?);
+    let mut connection = Connection::open(&Address::of_node(address)?)?;
     match connection.call(&[b"INFO", b"server"]) {
         Ok(Value::Error(text)) => Err(connection.refusal(b"INFO", &text).into()),
         Ok(reply @ Value::Bulk(_)) => Ok(text_of(&reply)),
-        Err(failure) if address_has_tls => Err(failure.into()),
-        _ => Err(format!(
-            "{address} is not a client address without TLS; use tls://ADDR or --ca, or pass an admin address with --admin"
-        )),
+        Err(failure) => Err(format!("{}; an admin address needs --admin", String::from(failure))),
+        Ok(_) => Err(format!("{address} is not the client address of a node")),
     }
 }
 

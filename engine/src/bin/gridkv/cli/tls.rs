@@ -1,22 +1,30 @@
 //! The certificates with which the subcommands connect to a node.
 //!
 //! They apply to the whole process, like the password in its environment, so every subcommand that
-//! has a `--node` flag gets them.
+//! takes the address of a node gets them.
 
 use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use clap::{ArgMatches, Command};
+use clap::{ArgMatches, Command, Id};
 use gridkv_net::tls::{ClientFiles, ClientProblem, Stream};
 
 use super::flag;
 
+/// The first byte of the record with which a TLS server rejects other data.
+const ALERT: u8 = 0x15;
+
 static FILES: OnceLock<ClientFiles> = OnceLock::new();
+
+fn is_address(argument: &Id) -> bool {
+    argument == "node" || argument == "target"
+}
 
 /// Adds the flags to a subcommand if it connects to a node.
 pub(super) fn with_flags(command: Command) -> Command {
-    if command.get_arguments().all(|it| it.get_id() != "node") {
+    if !command.get_arguments().any(|it| is_address(it.get_id())) {
         return command;
     }
     let ca = "uses TLS, and trusts the CA certificates in this file instead of the system's \
@@ -31,7 +39,7 @@ pub(super) fn with_flags(command: Command) -> Command {
 
 /// Reads the flags and the environment. Must be called before the first connection.
 pub(super) fn configure(matches: &ArgMatches) -> Result<(), String> {
-    if !matches.ids().any(|id| id == "node") {
+    if !matches.ids().any(is_address) {
         return Ok(());
     }
     let [ca, certificate, key] = ["ca", "cert", "key"].map(|name| {
@@ -86,5 +94,39 @@ impl Write for Explained {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush().map_err(explain)
+    }
+}
+
+/// A stream without TLS, which fails with a remedy if the server expects TLS.
+pub(super) struct Plain {
+    stream: TcpStream,
+    has_read: bool,
+}
+
+impl Plain {
+    pub(super) const fn new(stream: TcpStream) -> Self {
+        Self { stream, has_read: false }
+    }
+}
+
+impl Read for Plain {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.stream.read(buffer)?;
+        if len > 0 && !std::mem::replace(&mut self.has_read, true) && buffer[0] == ALERT {
+            let text = "this port uses TLS: pass --ca, or start the address with rediss://, or \
+                        https:// for --admin";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(len)
+    }
+}
+
+impl Write for Plain {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
     }
 }
