@@ -109,7 +109,10 @@ fn describe(command: &Command, args: &[&[u8]]) -> String {
     let is_public = |at: usize, arg: &[u8]| match command.name {
         "config|set" if at.is_multiple_of(2) => is_secret_setting(arg).is_some(),
         "config|set" => is_secret_setting(args[at - 1]) == Some(false),
-        "acl|setuser" if at == name_count => true,
+        // If the name was forgotten, this may be a password.
+        "acl|setuser" if at == name_count => {
+            !matches!(arg.first(), Some(b'>' | b'<' | b'#' | b'!'))
+        }
         "acl|setuser" if matches!(arg.first(), Some(b'+' | b'-' | b'~' | b'%' | b'&')) => true,
         _ if command.has(Flag::Secret) || command.has(Flag::Payload) => {
             KEYWORDS.iter().any(|it| is_keyword(arg, it))
@@ -160,6 +163,7 @@ mod tests {
             ("flushall async", "FLUSHALL async"),
             ("client kill user a\nb", "CLIENT KILL user a\\nb"),
             ("acl setuser u on >s #s s ~k +get", "ACL SETUSER u on * * * ~k +get"),
+            ("acl setuser >s", "ACL SETUSER *"),
             ("config set requirepass s maxmemory 1", "CONFIG SET requirepass * maxmemory 1"),
             ("config set cluster-secret s s", "CONFIG SET cluster-secret * *"),
             ("config set masterauth s", "CONFIG SET * *"),

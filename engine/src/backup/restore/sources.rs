@@ -342,7 +342,7 @@ impl Display for Gaps {
                 self.minority_count
             )
         } else {
-            let loss = "writes that only they had received are missing";
+            let loss = "all writes at quorum are included, but those at level one may be missing";
             write!(f, "without the snapshots of {members}: {loss}")
         }
     }
