@@ -39,6 +39,7 @@ impl Totals {
             }
             all.memory_full_count += core.memory_full_count;
             all.client_count += core.client_count;
+            all.data_client_count += core.data_client_count;
             all.subscriber_count += core.subscriber_count;
             all.tracking_client_count += core.tracking_client_count;
             all.tracked_read_count += core.tracked_read_count;

@@ -64,6 +64,8 @@ pub(crate) struct CoreMetrics {
     /// The number of shards that reject writes at their memory limit.
     pub(crate) memory_full_count: u64,
     pub(crate) client_count: u64,
+    /// The number of clients that have used keys or channels.
+    pub(crate) data_client_count: u64,
     /// The number of subscribed clients.
     pub(crate) subscriber_count: usize,
     /// The number of clients with tracking on.

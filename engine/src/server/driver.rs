@@ -252,6 +252,7 @@ impl Driver for ServerCore {
         [metrics.tracking_client_count, metrics.tracked_read_count, metrics.tracked_prefix_count] =
             trackers.counts();
         metrics.client_count = self.server.client_count() as u64;
+        metrics.data_client_count = self.server.data_client_count() as u64;
         metrics.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
         metrics.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
     }

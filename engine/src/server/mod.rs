@@ -157,6 +157,10 @@ impl Server {
         self.session_count
     }
 
+    pub(crate) fn data_client_count(&self) -> usize {
+        self.sessions().filter(|it| it.client.has_used_data).count()
+    }
+
     pub(crate) fn client_bytes(&self) -> usize {
         self.sessions().map(Session::memory_bytes).sum()
     }

@@ -105,7 +105,8 @@ fn drain_moves_sentinel_clients_and_the_slot_map() {
     let events = [second, third]
         .map(|new| format!("message +switch-master mymaster 127.0.0.1 {own} 127.0.0.1 {new}"));
     assert!(events.contains(&flatten(&subscriber.reply())));
-    for mut client in [writer, blocked, asker] {
+    assert_eq!(asker.cmd_text("PING"), "PONG");
+    for mut client in [writer, blocked] {
         assert_eq!(client.read_to_end().1, ReadEnd::Closed);
     }
     cluster.wait_for_masters(2);

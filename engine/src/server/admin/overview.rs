@@ -24,6 +24,8 @@ pub(crate) struct Overview {
     storage: String,
     live_keys: u64,
     clients: u64,
+    /// The clients that have used keys or channels, unlike those of monitoring and discovery.
+    data_clients: u64,
     /// Memory accounted for by the node, and the memory limit for records.
     memory_bytes: u64,
     memory_limit: Option<u64>,
@@ -96,6 +98,7 @@ impl Overview {
             storage: node.config.storage.clone(),
             live_keys: all.store.key_count,
             clients: all.client_count,
+            data_clients: all.data_client_count,
             memory_bytes: totals.used_bytes(),
             memory_limit,
             disk_bytes: all.log.map(|log| log.disk_bytes),

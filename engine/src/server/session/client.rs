@@ -60,10 +60,8 @@ pub(crate) struct ClientProfile {
     pub(crate) connected_at: Instant,
     pub(crate) active_at: Instant,
     pub(crate) last_command: Option<&'static Command>,
-    /// True once it has sent a command on keys or channels.
+    /// True once it has sent a command on keys, or on channels other than those of Sentinel.
     pub(crate) has_used_data: bool,
-    /// True once it has asked for the master, as of a Sentinel.
-    pub(crate) has_used_discovery: bool,
     /// The kind of server that it takes this node for.
     pub(crate) expects: Expectation,
     /// True if the connection must be closed once its replies are sent.
@@ -156,7 +154,6 @@ impl Client {
             active_at: now,
             last_command: None,
             has_used_data: false,
-            has_used_discovery: false,
             expects: Expectation::Unknown,
             wants_close: false,
             is_blocked: false,
@@ -170,8 +167,11 @@ impl Client {
     pub(super) fn record_command(&mut self, command: &'static Command, args: &[&[u8]]) {
         self.last_command = Some(command);
         if !self.has_used_data {
-            self.has_used_data =
-                command.has_channels() || command.key_positions(args).next().is_some();
+            let is_discovery = || {
+                command.name == "subscribe" && args.iter().skip(1).all(|it| is_sentinel_channel(it))
+            };
+            self.has_used_data = (command.has_channels() && !is_discovery())
+                || command.key_positions(args).next().is_some();
             self.expects.on_command(command);
         }
     }
@@ -224,4 +224,9 @@ impl Client {
             accounts,
         }
     }
+}
+
+/// Returns true for the channel of a Sentinel event, such as `+switch-master` or `-sdown`.
+const fn is_sentinel_channel(name: &[u8]) -> bool {
+    matches!(name.first(), Some(b'+' | b'-'))
 }

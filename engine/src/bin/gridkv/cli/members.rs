@@ -129,14 +129,15 @@ fn encoded_member(matches: &ArgMatches) -> String {
     utf8_percent_encode(required(matches, "member"), NON_ALPHANUMERIC).to_string()
 }
 
-/// Prints the number of connected clients until it reaches zero or `timeout` elapses. Returns the
+/// Prints the number of clients that use data until it reaches zero or `timeout` elapses. Returns the
 /// result, or `None` if the node no longer responds.
 fn wait_until_drained(address: &str, timeout: Duration) -> Option<String> {
     let started_at = Instant::now();
     let mut last_printed = None;
     while let Ok(text) = admin::get(address, "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
-        let client_count = status["clients"].as_u64().unwrap_or_default();
+        let client_count = status["data_clients"].as_u64().or_else(|| status["clients"].as_u64());
+        let client_count = client_count.unwrap_or_default();
         if client_count == 0 {
             return Some("no clients remain; the node can be stopped".to_owned());
         }

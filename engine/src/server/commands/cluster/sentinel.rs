@@ -103,14 +103,13 @@ struct Discovery {
 
 impl Discovery {
     /// Fails if the request names another service.
-    fn new(call: &mut SessionCall<'_, '_>) -> Result<Self> {
-        let (node, client) = (&call.state.node, &mut *call.client);
+    fn new(call: &SessionCall<'_, '_>) -> Result<Self> {
+        let (node, client) = (&call.state.node, &call.client);
         let name = call.arguments.get(2);
         if name.is_some_and(|name| *name != node.config.sentinel_name.as_bytes()) {
             return Err(Failure::text("ERR No such master with that name (option sentinel_name)"));
         }
         let is_tls = client.is_tls;
-        client.has_used_discovery = true;
         node.router().on_discovery(is_tls);
         let (map, ports) = (&node.router().routes().map, &node.router().ports);
         let ports = if is_tls { &ports.tls } else { &ports.plain };
@@ -219,11 +218,9 @@ pub(crate) fn role(call: &mut SessionCall<'_, '_>) -> Result {
 ///
 /// - all, in a cluster that has never been used for discovery;
 /// - those at level `one`, which the node can still serve, unless it drains;
-/// - those that have used no key or channel, such as an operator's;
+/// - those that have used no key or channel, such as an operator's or one for discovery;
 /// - those that discovery cannot have led here: on a core port or a Unix socket, or opened after the
 ///   demotion. A client that knows only this node is thus disconnected once.
-///
-/// A draining node also closes the connections that were used only for discovery.
 #[derive(Default)]
 pub(crate) struct Demotion {
     checked_at: Option<Instant>,
@@ -248,14 +245,9 @@ impl Demotion {
         let demoted_at = *self.demoted_at.get_or_insert(state.now);
         let is_draining = state.node.draining.load(Ordering::Acquire);
         let count = server.close_if(|client| {
-            let is_selected = match client.has_used_data {
-                true => {
-                    (is_draining || client.consistency != Level::One)
-                        && client.connected_at <= demoted_at
-                }
-                false => is_draining && client.has_used_discovery,
-            };
-            is_selected
+            client.has_used_data
+                && (is_draining || client.consistency != Level::One)
+                && client.connected_at <= demoted_at
                 && client.core_port.is_none()
                 && client.address.tcp().is_some()
                 && !client.wants_close
