@@ -205,6 +205,8 @@ pub struct Config {
     /// Reshards a directory that has fewer shards than cores. Not an option: it is set for embedded
     /// engines.
     pub is_resharded: bool,
+    /// Lets a node without a cluster address open the data directory of a member.
+    pub is_salvaging: bool,
     /// How long the backend retains records. Not an option: it is derived from [`Config::storage`]
     /// when the node opens.
     pub retention: Retention,
@@ -272,6 +274,7 @@ impl Default for Config {
             large_reply: None,
             latency_threshold: None,
             is_resharded: false,
+            is_salvaging: false,
             retention: Retention::Disk,
             cluster: ClusterConfig::placeholder(),
             log: String::new(),

@@ -228,6 +228,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
          each attempt";
     Cluster "bootstrap": "true|false" = "false", cluster.bootstrap: BOOLEAN,
         "form a cluster immediately, without first listening for an existing one";
+    Cluster "salvage": "true|false" = "false", is_salvaging: BOOLEAN,
+        "open the data of a member without `cluster`, to take a snapshot after the cluster is lost";
     Cluster "replace": "NAME" = "", cluster.replaces: NAME,
         "a permanently lost member that this node replaces when it joins";
     Cluster "cluster_name": "NAME" = "gridkv", cluster.name: NAME,

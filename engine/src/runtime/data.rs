@@ -2,7 +2,7 @@
 
 use gridkv_cluster::TokenKey;
 use gridkv_storage::DiskOptions;
-use gridkv_storage::directory::{Directory, DirectorySettings};
+use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
 
 use crate::config::Config;
@@ -24,6 +24,7 @@ impl DataDir {
             DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
         #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
         let mut directory = Directory::open_or_create(&config.data, &settings)?;
+        check_membership(config, &directory)?;
         if let Some(configured) = config.shards
             && configured != directory.shard_count()
         {
@@ -88,6 +89,28 @@ impl DataDir {
     }
 }
 
+/// Fails if the records of a member would be served without its cluster. They may be incomplete, and
+/// new writes would later reach the other members without a quorum having ordered them.
+fn check_membership(config: &Config, directory: &Directory) -> Result<(), OpenError> {
+    if config.cluster.address.is_some() || !config.is_on_disk() || !was_member(directory) {
+        return Ok(());
+    }
+    let path = config.data.display();
+    if config.is_salvaging {
+        tracing::warn!(%path, "salvaging a member's data; after a write, never let it rejoin");
+        return Ok(());
+    }
+    let problem = format!(
+        "is required, because {path} belongs to a member of a cluster; if that cluster is \
+         permanently lost, start with `--salvage` and take a snapshot"
+    );
+    Err(OpenError::Option { option: "cluster", problem })
+}
+
+fn was_member(directory: &Directory) -> bool {
+    directory.path().join(TOPOLOGY).exists()
+}
+
 /// Returns the configured sync method, or benchmarks the disk to find the faster one.
 fn select_sync_method(config: &Config, directory: &Directory) -> Result<SyncMethod, OpenError> {
     if let Some(method) = config.sync {
@@ -116,8 +139,7 @@ fn reshard(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<
     use gridkv_storage::file::{RestoreWindow, is_file_backend, restore};
 
     // A cluster member's records use other tokens, and its tombstones are still needed.
-    let was_member = directory.path().join(gridkv_storage::directory::TOPOLOGY).exists();
-    if count <= directory.shard_count() || was_member || !is_file_backend(directory) {
+    if count <= directory.shard_count() || was_member(directory) || !is_file_backend(directory) {
         return Ok(());
     }
     let from = directory.shard_count();

@@ -5,7 +5,7 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Member, Spec, alive_count, topology_len};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::server::{Finished, ServerProcess};
+use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::{seed, wait_for};
 
 /// Number of keys written to the first node before it becomes a cluster.
@@ -298,4 +298,31 @@ fn converted_node_accepts_writes_during_the_copy() {
     let expected: Vec<Value> = (0..50).flat_map(|_| [ok(), Value::Integer(1)]).collect();
     assert_eq!(client.pipeline(writes), expected);
     assert!(cluster.members[0].status()["migrating_slots"].as_u64() > Some(8_192));
+}
+
+#[test]
+#[ignore = "slow"]
+fn survivor_of_a_lost_majority_is_salvaged() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let writes = (0..50).map(|key| format!("SET old:{key} value:{key}"));
+    assert_eq!(cluster.members[1].connect_at("all").pipeline(writes), vec![ok(); 50]);
+    assert_eq!(cluster.members[1].connect().cmd_text("RPUSH jobs a b"), "2");
+    // This waits until every replica has applied the batch.
+    cluster.admin(1, &["snapshot", "settled", "--cluster"]).assert_success();
+    cluster.members.iter_mut().for_each(Member::kill);
+
+    let data = &cluster.members[1].data;
+    let (path, restored) = (data.display().to_string(), data.with_file_name("restored"));
+    // A node that got past its directory would fail at this address instead of running.
+    let alone = ["--storage", "file", "--data", &path, "--listen", "192.0.2.1:1"];
+    run_cli(&alone).assert_failure("--salvage");
+    let survivor = ServerProcess::on_disk(data, "--salvage true");
+    let taken = run_cli(&["snapshot", "last", "--node", &survivor.address.to_string()]);
+    let (from, to) = (taken.assert_success().trim(), restored.display().to_string());
+    run_cli(&["restore", "--from", from, "--data", &to]).assert_success();
+    let node = ServerProcess::on_disk(&restored, "");
+    let mut client = node.connect();
+    assert_eq!(client.cmd_text("DBSIZE"), "51");
+    assert_eq!(client.cmd("GET old:7"), bulk("value:7"));
+    assert_eq!(client.cmd_text("RPUSH jobs c"), "3");
 }

@@ -120,7 +120,10 @@ pub enum SnapshotError {
     #[error("slots moved while the snapshot was taken: try again after rebalancing")]
     Rebalancing,
     /// The node has accepted writes whose outcome it cannot learn without a majority of replicas.
-    #[error("the outcome of recent writes is unknown: try again when a majority is reachable")]
+    #[error(
+        "the outcome of recent writes is unknown: try again when a majority is reachable, or \
+             restart with `--salvage` if it is permanently lost"
+    )]
     Unsettled,
     /// The snapshot's files could not be created.
     #[error(transparent)]
