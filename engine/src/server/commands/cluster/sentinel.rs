@@ -277,7 +277,11 @@ impl SwitchAnnouncer {
         let (node, now) = (Arc::clone(&state.node), state.now);
         let previous = std::mem::replace(&mut self.routes, node.router().routes());
         // An event cannot depend on its subscriber. A node without Sentinel clients sends none.
-        let Some(is_tls) = node.router().discovery_uses_tls() else { return };
+        let Some(is_tls) = node.router().discovery_uses_tls() else {
+            // This node may name itself to its first client, and be demoted before the next tick.
+            self.master = Some(Master::Local);
+            return;
+        };
         let map = &self.routes.map;
         let is_lost = |id: &NodeId| {
             Some(*id) != map.local && map.nodes.get(id).is_none_or(|it| !it.takes_clients())
