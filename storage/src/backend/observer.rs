@@ -22,7 +22,7 @@ pub enum StoreEvent<'a> {
         key: Option<&'a [u8]>,
         /// The expiry of its record.
         expires_at: Option<WallTime>,
-        /// As [`Entry::payload_bytes`](super::Entry::payload_bytes).
+        /// Bytes of the key and the value. May lag behind changes that are not yet logged in full.
         payload_bytes: u64,
         /// Reason for the removal.
         cause: RemovalCause,

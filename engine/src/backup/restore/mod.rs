@@ -110,7 +110,8 @@ pub fn restore_all(options: &RestoreOptions<'_>) -> Result<Restored, String> {
 ///
 /// # Errors
 ///
-/// As [`restore_all`].
+/// Returns a message that names the remedy. If a snapshot is damaged, the directory is kept and
+/// holds the readable keys, so an error does not mean that nothing was written.
 pub fn restore_keys(
     options: &RestoreOptions<'_>,
     filter: &KeyFilter<'_>,
