@@ -7,13 +7,13 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value as Json;
 
 use crate::client::{Client, report_field};
 use crate::data::utf8;
 use crate::process::KillOnDrop;
-use crate::{DEADLINE, eventually};
+use crate::{DEADLINE, eventually, wait_for};
 
 /// The name under which this package builds the `gridkv` binary, so that cargo builds it together
 /// with the tests.
@@ -259,6 +259,17 @@ impl ServerProcess {
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child.0), signal).expect("the process exists");
+    }
+
+    /// Suspends the process and waits until all its threads have stopped. On a busy machine they
+    /// keep serving requests for a while after the signal has been sent.
+    pub fn pause(&self) {
+        self.signal(Signal::STOP);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        wait_for("the process to stop", || {
+            let child = WaitId::Pid(Pid::from_child(&self.child.0));
+            waitid(child, options).expect("the process is running").is_some()
+        });
     }
 
     /// Returns the exit status if the process has exited.

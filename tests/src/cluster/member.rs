@@ -185,7 +185,7 @@ impl Member {
 
     /// Suspends the node until [`Member::resume`] is called.
     pub fn pause(&mut self) {
-        self.program().signal(Signal::STOP);
+        self.program().pause();
     }
 
     /// Resumes a suspended node.

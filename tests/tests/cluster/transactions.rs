@@ -7,7 +7,7 @@ use gridkv_tests::client::{
     Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
 };
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::wait_for;
+use gridkv_tests::{wait_for, wait_for_some};
 
 const ROUND_COUNT: i64 = 40;
 const CLIENT_COUNT: i64 = 6;
@@ -175,13 +175,17 @@ fn leader_counts_hits_and_misses() {
 #[ignore = "slow"]
 fn snapshot_waits_for_open_batches() {
     let mut cluster = Cluster::start(3, &Spec::file());
+    cluster.wait_until_ready();
+    // Only one slot is written, so no other slot has a leader.
+    let leader = wait_for_some("a leader", || {
+        cluster.members[0].connect().cmd("INCR counter");
+        cluster.members.iter_mut().position(|it| it.metric("gridkv_cluster_led_slots") == 1)
+    });
+    cluster.members.swap(0, leader);
     let mut client = cluster.members[0].connect();
-    // The first node leads some of these slots.
-    let increments = || numbered_keys(16).into_iter().map(|key| format!("INCR {key}"));
-    client.pipeline(increments());
     cluster.members[1].pause();
     cluster.members[2].pause();
-    client.pipeline(increments());
+    client.assert_error("INCR counter", "UNKNOWN");
     let error = client.cmd_error("SAVE");
     assert!(error.contains("outcome of recent writes"), "{error}");
     cluster.members[1].resume();
