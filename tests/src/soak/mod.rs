@@ -48,7 +48,7 @@ use self::faults::{FAULTS, Fault, Injector};
 use self::listener::Listener;
 use self::monitor::Monitor;
 use self::queues::Queue;
-use self::samples::Samples;
+use self::samples::{DISK_NOISE_DEFAULT, DISK_NOISE_SMALL, Samples};
 use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::cluster::Endpoint;
@@ -106,7 +106,9 @@ pub fn run(
 ) -> Result<(), String> {
     let monitor = Monitor::new(interrupted);
     let mut rng = Rng::with_seed(options.seed);
-    let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
+    let disk_noise = if options.uses_defaults { DISK_NOISE_DEFAULT } else { DISK_NOISE_SMALL };
+    let samples =
+        Samples::new(&options.out.join("samples.tsv"), disk_noise).map_err(|it| it.to_string())?;
     let mut testbed = Testbed::build(options)?;
     let is_selected = |name: &str| options.faults.iter().any(|it| it == name);
     let faults: Vec<_> = FAULTS.into_iter().filter(|(_, name)| is_selected(name)).collect();

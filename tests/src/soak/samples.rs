@@ -19,7 +19,11 @@ use crate::cluster::Member;
 
 const MIB: f64 = 1_048_576.0;
 const MEMORY: Allowance = Allowance { noise: 2.0, per_data_byte: 3.0 / MIB };
-const DISK: Allowance = Allowance { noise: 4.0, per_data_byte: 3.0 / MIB };
+/// The noise of the disk usage, in MiB, with log files of 1 MiB.
+pub(super) const DISK_NOISE_SMALL: f64 = 4.0;
+/// The same with the default size. Each of the two shards fills a file of 64 MiB before compaction
+/// can free it, which may take longer than the windows of [`fit`].
+pub(super) const DISK_NOISE_DEFAULT: f64 = 128.0;
 /// The tombstone count follows throughput, which rises when a shared machine becomes idle. A real
 /// leak exceeds this limit within minutes.
 const TOMBSTONES: Option<Allowance> = counter_allowance(2_000.0);
@@ -28,37 +32,45 @@ const fn counter_allowance(noise: f64) -> Option<Allowance> {
     Some(Allowance { noise, per_data_byte: 0.0 })
 }
 
+const COLUMN_COUNT: usize = 14;
 /// The columns of a sample. Those without a rule are not checked for leaks.
-const METRICS: [(&str, Option<Allowance>); 14] = [
-    ("data, MiB", None),
-    ("resident memory, MiB", Some(MEMORY)),
-    ("accounted memory, MiB", Some(MEMORY)),
-    ("sockets", counter_allowance(4.0)),
-    // Each log file is open, so their number follows the disk usage, which has its own rule.
-    ("open log files", None),
-    ("other descriptors", counter_allowance(2.0)),
-    ("threads", counter_allowance(3.0)),
-    ("disk, MiB", Some(DISK)),
-    ("tombstones", TOMBSTONES),
-    ("disk of the others, MiB", Some(DISK)),
-    ("tombstones of the others", TOMBSTONES),
-    ("latency p50, ms", None),
-    ("latency p99, ms", None),
-    ("longest iteration, ms", None),
-];
+type Columns = [(&'static str, Option<Allowance>); COLUMN_COUNT];
+
+const fn columns(disk_noise: f64) -> Columns {
+    let disk = Some(Allowance { noise: disk_noise, per_data_byte: 3.0 / MIB });
+    [
+        ("data, MiB", None),
+        ("resident memory, MiB", Some(MEMORY)),
+        ("accounted memory, MiB", Some(MEMORY)),
+        ("sockets", counter_allowance(4.0)),
+        // Each log file is open, so their number follows the disk usage, which has its own rule.
+        ("open log files", None),
+        ("other descriptors", counter_allowance(2.0)),
+        ("threads", counter_allowance(3.0)),
+        ("disk, MiB", disk),
+        ("tombstones", TOMBSTONES),
+        ("disk of the others, MiB", disk),
+        ("tombstones of the others", TOMBSTONES),
+        ("latency p50, ms", None),
+        ("latency p99, ms", None),
+        ("longest iteration, ms", None),
+    ]
+}
 
 /// All samples so far. Each is also written to a file as one line.
 #[derive(Debug)]
 pub(super) struct Samples {
-    rows: Vec<(f64, [f64; METRICS.len()])>,
+    columns: Columns,
+    rows: Vec<(f64, [f64; COLUMN_COUNT])>,
     file: File,
 }
 
 impl Samples {
-    pub(super) fn new(path: &Path) -> std::io::Result<Self> {
+    pub(super) fn new(path: &Path, disk_noise: f64) -> std::io::Result<Self> {
+        let columns = columns(disk_noise);
         let mut file = File::create(path)?;
-        writeln!(file, "seconds\t{}", METRICS.map(|(name, _)| name).join("\t"))?;
-        Ok(Self { rows: Vec::new(), file })
+        writeln!(file, "seconds\t{}", columns.map(|(name, _)| name).join("\t"))?;
+        Ok(Self { columns, rows: Vec::new(), file })
     }
 
     pub(super) fn record(
@@ -110,8 +122,8 @@ impl Samples {
             "", "min", "median", "max", "per hour"
         ));
         let mut verdicts = Vec::new();
-        for (column, (name, rule)) in METRICS.into_iter().enumerate() {
-            let point = |(seconds, row): &(f64, [f64; METRICS.len()])| Point {
+        for (column, (name, rule)) in self.columns.into_iter().enumerate() {
+            let point = |(seconds, row): &(f64, [f64; COLUMN_COUNT])| Point {
                 seconds: *seconds,
                 value: row[column],
                 data_bytes: row[0] * MIB,
