@@ -285,6 +285,18 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     assert_eq!(wait_for_some("the process exits", || node.0.try_wait().unwrap()).code(), Some(0));
 }
 
+/// Each log file stays open, so a limit that suits only the clients would cap the data set.
+#[test]
+#[ignore = "needs util-linux"]
+fn open_file_limit_leaves_room_for_logs() {
+    let mut command = std::process::Command::new("prlimit");
+    command.arg("--nofile=100:4096").arg(path());
+    let program = ServerProcess::spawn(command, &["--max-clients", "5"]);
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", program.id())).unwrap();
+    let values = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    assert_eq!(values.split_whitespace().next(), Some("4096"));
+}
+
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 #[ignore = "needs util-linux"]

@@ -253,23 +253,27 @@ fn reload(engine: &Engine, load_config: impl Fn() -> Result<Config, String>) {
     }
 }
 
-/// Raises the soft limit on open files, up to the hard limit, if `max_clients` needs it.
+/// Raises the soft limit on open files, up to the hard limit. Each log file stays open, so the need
+/// grows with the data as well as with `max_clients`.
 fn raise_descriptor_limit(max_clients: usize) {
-    use rustix::process::{Resource, getrlimit, setrlimit};
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// The kernel's default for `fs.nr_open`, and enough for 64 TiB in files of the default size.
+    const AMPLE: u64 = 1 << 20;
     let needed = max_clients as u64 + RESERVED_DESCRIPTORS;
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < needed) {
-        limit.current = Some(limit.maximum.map_or(needed, |maximum| maximum.min(needed)));
-        let raised = setrlimit(Resource::Nofile, limit);
-        let is_enough = limit.current.is_some_and(|current| current >= needed);
-        if raised.is_err() || !is_enough {
-            let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-            tracing::warn!(
-                allowed,
-                needed,
-                "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)"
-            );
-        }
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = needed.max(AMPLE).min(limit.maximum.unwrap_or(u64::MAX));
+    let mut allowed = limit.current.unwrap_or(u64::MAX);
+    if allowed < wanted
+        && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit }).is_ok()
+    {
+        allowed = wanted;
+    }
+    if allowed < needed {
+        tracing::warn!(
+            allowed,
+            needed,
+            "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)"
+        );
     }
 }
 
