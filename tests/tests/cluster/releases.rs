@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
-use gridkv_tests::client::Client;
+use gridkv_tests::client::{Client, bulk};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::utf8;
 use gridkv_tests::server::{ServerProcess, run_cli};
@@ -93,8 +93,26 @@ fn read_collections(client: &mut Client, what: &str) {
     check("PFCOUNT estimate", "3");
 }
 
-fn is_first_release(name: &str) -> bool {
-    name.contains("/0.2.0.tar.gz")
+/// Writes the data that archives have from release 0.4.0 on: a function library, a change that is
+/// logged as a delta, and transactions over several shards.
+fn write_functions_and_deltas(client: &mut Client) {
+    let library = "#!lua name=kept\nredis.register_function('answer', function() return 42 end)";
+    assert_eq!(client.call(&["FUNCTION", "LOAD", library]), bulk("kept"));
+    client.cmd_ok("SELECT 0");
+    assert_eq!(client.cmd_text("SETRANGE long 500 delta"), "100003");
+    client.cmd_ok("MSET a 1 b 2 c 3 d 4 e 5 f 6");
+    assert_eq!(client.cmd_text("DEL a b c d e f"), "6");
+}
+
+fn read_functions_and_deltas(client: &mut Client, what: &str) {
+    client.cmd_ok("SELECT 0");
+    assert_eq!(client.cmd_text("FCALL answer 0"), "42", "{what}");
+    assert_eq!(client.cmd_text("GETRANGE long 500 504"), "delta", "{what}");
+}
+
+/// Returns `true` if `name` contains the path of an archive of one of these releases.
+fn is_from(name: &str, releases: &[&str]) -> bool {
+    releases.iter().any(|it| name.contains(&format!("/{it}.tar.gz")))
 }
 
 fn releases() -> PathBuf {
@@ -121,6 +139,7 @@ fn write(client: &mut Client) {
         let reply = client.cmd(&line);
         assert!(!matches!(reply, gridkv_core::resp::Value::Error(_)), "{line}: {reply:?}");
     }
+    write_functions_and_deltas(client);
 }
 
 fn read(client: &mut Client, what: &str) {
@@ -129,8 +148,11 @@ fn read(client: &mut Client, what: &str) {
     }
     assert_eq!(client.cmd_text("GRIDKV ONCE new INCR counter"), "6", "{what}");
     assert_eq!(client.cmd_text("APPEND string !"), "7", "{what}");
-    if !is_first_release(what) {
+    if !is_from(what, &["0.2.0"]) {
         read_collections(client, what);
+    }
+    if !is_from(what, &["0.2.0", "0.3.0"]) {
+        read_functions_and_deltas(client, what);
     }
 }
 
@@ -185,7 +207,7 @@ fn read_cluster(dir: &Path, release: &str) {
     cluster.start_all();
     cluster.wait_until_ready();
     read(&mut cluster.members[1].connect(), &format!("{release}, cluster"));
-    if !is_first_release(release) {
+    if !is_from(release, &["0.2.0"]) {
         cluster.members[2].connect().call_ok(&["AUTH", "reader", "secret"]);
     }
     wait_for("the upgrade", || {
