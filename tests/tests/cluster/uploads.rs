@@ -268,6 +268,21 @@ fn upload_command_is_hidden_from_clients() {
     assert!(refused.stderr.contains("backend does not support this option"), "{refused:?}");
 }
 
+#[test]
+#[ignore = "slow"]
+fn listing_fails_if_the_store_does() {
+    let remote = Remote::new();
+    let node = remote.start_node();
+    node.connect().cmd("GRIDKV SNAPSHOT one");
+    wait_for("the upload", || remote.names() == ["one"]);
+    drop(node);
+    let list = |timeout| run_cli(&["snapshots", "--at", &remote.target, "--timeout", timeout]);
+    remote.set_fault("[ $2 != get ] || exit 1");
+    list("1h").assert_failure("1 of the snapshots could not be read");
+    remote.set_fault("exec sleep 9999");
+    list("1ms").assert_failure("timed out after 1ms");
+}
+
 /// The schedule takes cluster-wide snapshots, and a new cluster restores one from the remote store.
 #[test]
 #[ignore = "slow"]
