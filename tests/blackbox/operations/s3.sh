@@ -65,6 +65,7 @@ fill 1 second; take auto-2; eventually lists $at 'auto-1 auto-2'
 
 echo "a stalled store delays no client, and loses no snapshot"
 kill -STOP $store
+eventually grep -q "^State:.T" /proc/$store/status
 fill 1 third; take auto-3
 eventually has 1 'upload_failing 1'
 holds 1 third
