@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
 
@@ -85,6 +85,13 @@ pub struct Finished {
     pub stderr: String,
 }
 
+impl From<Output> for Finished {
+    fn from(output: Output) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Self { status: output.status, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    }
+}
+
 impl Finished {
     /// Asserts that the process succeeded, and returns its standard output.
     #[track_caller]
@@ -115,9 +122,7 @@ pub fn run_cli(arguments: &[&str]) -> Finished {
 /// Runs a command to completion.
 #[must_use]
 pub fn run(mut command: Command) -> Finished {
-    let output = command.stdin(Stdio::null()).output().expect("the binary starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Finished { status: output.status, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    command.stdin(Stdio::null()).output().expect("the binary starts").into()
 }
 
 /// A running node. Dropping it kills the process.

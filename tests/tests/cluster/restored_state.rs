@@ -1,10 +1,19 @@
 //! Restores of users and function libraries, and restores into running nodes.
 
+use std::io::{BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+
+use gridkv_core::commands::rdb::Commands;
 use gridkv_tests::client::{Client, bulk, ok, text, variadic};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::server::{Finished, ServerProcess, run_cli};
-use gridkv_tests::wait_for;
+use gridkv_tests::server::{Finished, ServerProcess, command, run_cli};
+use gridkv_tests::{DEADLINE, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::backup::{snapshot, snapshot_paths};
 use crate::restores::{from_args, new_members, plan, restore};
@@ -194,4 +203,166 @@ fn flushed_database_is_restored_into_its_cluster() {
     let all = restore("--keep-existing");
     assert!(all.assert_success().ends_with("1 keys were written; 26 existing keys were kept\n"));
     assert_eq!(client.cmd_text("GET key:0"), "value");
+}
+
+/// What a relay does with the reply to the request that it has held.
+#[derive(PartialEq)]
+enum Reply {
+    Deliver,
+    Lose,
+}
+
+/// The name of a command, and how many such requests pass before one is held.
+type Trigger = (&'static str, usize);
+/// The key of a held request, and the channel that releases it.
+type Held = (String, Sender<Reply>);
+
+/// Starts a relay to `node` that holds one request.
+fn holding_relay(node: SocketAddr, (name, skipped): Trigger, held: Sender<Held>) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("it is bound");
+    let numbers = Arc::new(Mutex::new(0..));
+    std::thread::spawn(move || {
+        for socket in listener.incoming().flatten() {
+            let (held, numbers) = (held.clone(), Arc::clone(&numbers));
+            std::thread::spawn(move || {
+                let mut client = Client::connect(node);
+                for request in Commands::new(BufReader::new(&socket)).map_while(Result::ok) {
+                    let next = || numbers.lock().expect("no thread panics").next();
+                    let mut fate = Reply::Deliver;
+                    if request[0] == name.as_bytes() && next() == Some(skipped) {
+                        let (release, released) = channel();
+                        let key = String::from_utf8_lossy(&request[1]).into_owned();
+                        held.send((key, release)).expect("the test waits");
+                        let Ok(chosen) = released.recv() else { return };
+                        fate = chosen;
+                    }
+                    client.send(&request);
+                    let reply = client.reply_bytes();
+                    if fate == Reply::Lose || (&socket).write_all(&reply).is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    address
+}
+
+/// The second part of the list of [`write_all_types`].
+const SECOND_PART: Trigger = ("RESTORE", 1);
+
+/// A node that was flushed after a snapshot.
+struct Flushed {
+    node: ServerProcess,
+    client: Client,
+    snapshot: String,
+    expected: [String; 8],
+    /// The `TMPDIR` of the tool.
+    scratch: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+impl Flushed {
+    fn new() -> Self {
+        let (dir, data) = temp_path("data");
+        let node = ServerProcess::on_disk(&data, "--cores 2 --segment 1MiB");
+        let mut client = node.connect();
+        let expected = write_all_types(&mut client);
+        let fields = (0..1_200).flat_map(|it| [it.to_string(), format!("{it:01000}")]);
+        client.call(&variadic("HSET large", fields));
+        let snapshot = text(&client.cmd("GRIDKV SNAPSHOT before"));
+        client.cmd_ok("FLUSHALL");
+        let scratch = dir.path().join("tmp");
+        std::fs::create_dir(&scratch).expect("the directory is created");
+        Self { node, client, snapshot, expected, scratch, _dir: dir }
+    }
+
+    /// Restores, and calls `act` with the tool's process ID and the key before one of its requests.
+    fn restore(
+        &mut self,
+        options: &str,
+        trigger: Trigger,
+        act: impl FnOnce(&mut Client, Pid, &str) -> Option<Reply>,
+    ) -> Finished {
+        let (sender, held) = channel();
+        let relay = holding_relay(self.node.address, trigger, sender).to_string();
+        let mut tool = command(&["restore", "--from", &self.snapshot, "--node", &relay]);
+        tool.args(options.split(' ')).env("TMPDIR", &self.scratch);
+        let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
+        let (key, release) = held.recv_timeout(DEADLINE).expect("the tool sends the request");
+        let fate = act(&mut self.client, Pid::from_child(&tool), &key);
+        fate.into_iter().for_each(|it| release.send(it).expect("the relay waits"));
+        tool.wait_with_output().expect("the tool exits").into()
+    }
+
+    fn keys(&mut self) -> String {
+        self.client.cmd_text("KEYS *")
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn live_restore_keeps_concurrent_writes() {
+    let mut flushed = Flushed::new();
+    let push = |client: &mut Client, _, _: &str| {
+        assert_eq!(client.cmd_text("RPUSH job:list new"), "1");
+        Some(Reply::Deliver)
+    };
+    flushed.restore("--match job:list", SECOND_PART, push).assert_failure("key \"job:list\"");
+    assert_eq!(flushed.client.cmd_text("LPOP job:list 9"), "new");
+    let kept = flushed.restore("--match job:list --keep-existing", SECOND_PART, push);
+    assert_eq!(kept.assert_success().trim(), "0 keys were written; 1 existing keys were kept");
+    assert_eq!(flushed.client.cmd_text("LPOP job:list 9"), "new");
+
+    let created = flushed.restore("--match job:stream", ("RESTORE", 0), |client, _, _| {
+        client.cmd_ok("XGROUP CREATE job:stream group 0 MKSTREAM");
+        Some(Reply::Deliver)
+    });
+    created.assert_failure("key \"job:stream\"");
+    assert_eq!(flushed.keys(), "job:stream");
+}
+
+#[test]
+#[ignore = "slow"]
+fn failed_live_restore_keeps_the_old_value() {
+    let mut flushed = Flushed::new();
+    for (name, trigger) in [("job:list", SECOND_PART), ("large", ("HSET", 1))] {
+        flushed.client.cmd_ok(&format!("SET {name} old"));
+        let failed =
+            flushed.restore(&format!("--replace --match {name}"), trigger, |it, _, key| {
+                assert_eq!(it.cmd_text(&format!("DEL {key}")), "1");
+                Some(Reply::Deliver)
+            });
+        failed.assert_failure(name);
+        assert_eq!(flushed.keys(), name);
+        assert_eq!(flushed.client.cmd_text(&format!("GETDEL {name}")), "old");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn interrupted_live_restore_can_be_repeated() {
+    let mut flushed = Flushed::new();
+    let terminated = flushed.restore("--match job:list", SECOND_PART, |_, tool, _| {
+        kill_process(tool, Signal::TERM).unwrap();
+        Some(Reply::Deliver)
+    });
+    terminated.assert_failure("interrupted");
+    assert_eq!(flushed.keys(), "");
+    assert_eq!(std::fs::read_dir(&flushed.scratch).unwrap().count(), 0);
+
+    flushed.restore("--match job:list", SECOND_PART, |_, tool, _| {
+        kill_process(tool, Signal::KILL).unwrap();
+        None
+    });
+    assert_eq!(flushed.client.cmd_text("EXISTS job:list"), "0");
+    // A request that is repeated after a lost reply finds its own result.
+    for name in ["RENAMENX", "SET"] {
+        let repeated = flushed.restore("--match job:*", (name, 0), |_, _, _| Some(Reply::Lose));
+        assert_eq!(repeated.assert_success().trim(), "6 keys were written");
+        assert!(READS.map(|it| flushed.client.cmd_text(it)) == flushed.expected);
+        assert_eq!(flushed.client.cmd_text("DBSIZE"), "6");
+        flushed.client.cmd_ok("FLUSHALL");
+    }
 }

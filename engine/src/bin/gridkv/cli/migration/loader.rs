@@ -1,12 +1,18 @@
 //! Writes whole keys to a node, and reports those that it cannot.
 //!
-//! A key is written exactly or not at all. Every write replaces its key, or adds a part at a given
-//! offset, so it can be repeated after an unknown outcome. If existing keys are kept, such a repeated
-//! write may count its own key as one of them.
+//! A key is written exactly or not at all. A large collection is built in parts under a
+//! [staging name](staging_name) and then renamed, so clients never see or change an incomplete one.
+//!
+//! Every write replaces its key, or adds a part at a given offset, so it can be repeated after an
+//! unknown outcome. If existing keys are kept, such a repeated write may count its own key as one of
+//! them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv::{KEY_BYTES_MAX, WallTime};
+use gridkv_cluster::Slot;
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
@@ -15,7 +21,7 @@ use gridkv_core::resp;
 use gridkv_core::types::hash::Fields;
 
 use super::client::Client;
-use super::{Result, Stop, describe_key, log, now};
+use super::{INTERRUPTED, Result, Stop, describe_key, log, now};
 use crate::cli::connection::{Address, info_field, request};
 
 /// Maximum number of requests and of bytes sent before their replies are read.
@@ -23,6 +29,10 @@ pub(super) const BATCH_REQUESTS_MAX: usize = 1_024;
 pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
 /// A larger collection is sent in parts, so that no request occupies a core for long.
 const PART_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of bytes of a key with which its staging name begins.
+const STAGING_PREFIX_BYTES_MAX: usize = 1 << 10;
+/// How far the clock of a node may be ahead, in milliseconds.
+const CLOCK_MARGIN_MS: u64 = 60_000;
 /// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 /// The reason for skipping a value that exceeds the node's limit.
@@ -81,7 +91,18 @@ impl Report {
 enum Incomplete {
     Refused(String),
     TooLarge,
+    Interrupted,
     Stopped(Stop),
+}
+
+/// Returns the name under which a collection is built. It has the slot of `name`, so renaming it
+/// takes constant time, and the same prefix, so the same ACL rules apply. It is the same in each run,
+/// so a repeated run replaces what a killed one has left.
+fn staging_name(name: &[u8]) -> Vec<u8> {
+    let (prefix, slot) = (&name[..name.len().min(STAGING_PREFIX_BYTES_MAX)], Slot::for_key(name));
+    // Unless the prefix has a hash tag, about one candidate in 16,384 fits.
+    let candidate = |number: u64| [prefix, format!(".gridkv-partial.{number}").as_bytes()].concat();
+    (0..=u64::MAX).map(candidate).find(|it| Slot::for_key(it) == slot).expect("one of them fits")
 }
 
 /// Writes keys in batches. Call [`Loader::flush`] at the end.
@@ -92,9 +113,12 @@ pub(super) struct Loader {
     pub(super) skipped_keys: Vec<Key>,
     /// The node's maximum value size, or that of Redis if it is unknown.
     pub(super) value_bytes_max: usize,
-    /// True to leave a key unchanged if it exists. For a collection that is sent in parts, this is
-    /// checked only before the first.
+    /// True to leave a key unchanged if it exists.
     pub(super) keeps_existing: bool,
+    /// The keys that were left unchanged since the caller last cleared this.
+    pub(super) kept_keys: Vec<Key>,
+    /// Once this is set, the collection that is being sent is discarded, and its write fails.
+    pub(super) is_interrupted: Arc<AtomicBool>,
     mapping: Mapping,
     /// Requests for keys of one database.
     batch: Vec<(Key, Vec<u8>)>,
@@ -113,6 +137,8 @@ impl Loader {
             skipped_keys: Vec::new(),
             value_bytes_max: limit.unwrap_or(usize::MAX).min(VALUE_BYTES_MAX),
             keeps_existing: false,
+            kept_keys: Vec::new(),
+            is_interrupted: Arc::default(),
             mapping: mapping.clone(),
             batch: Vec::new(),
             batch_bytes: 0,
@@ -165,7 +191,10 @@ impl Loader {
             Ok(_) if key.name.len() > key_bytes_max => {
                 ("too large".to_owned(), format!("the key exceeds {key_bytes_max} bytes"))
             }
-            Ok(value) => return self.write_value(key, value, expires_at.map(|at| at.to_string())),
+            Ok(value) => {
+                let expires_at = expires_at.map(|at| at.to_string());
+                return self.write_value(key, value, expires_at.as_deref());
+            }
         };
         self.skip_key(key, &category, &reason);
         Ok(())
@@ -210,7 +239,7 @@ impl Loader {
         Ok(())
     }
 
-    fn write_value(&mut self, key: Key, value: Value, expires_at: Option<String>) -> Result {
+    fn write_value(&mut self, key: Key, value: Value, expires_at: Option<&str>) -> Result {
         // `RESTORE` also limits the number of fields, to one per 16 bytes of the maximum.
         let part_bytes = PART_BYTES_MAX.min(self.value_bytes_max / 8);
         let has_parts = match &value {
@@ -218,12 +247,10 @@ impl Loader {
             Value::Collection(contents) => contents.bytes() > part_bytes,
             _ => false,
         };
-        if has_parts && self.keeps_existing && self.count_existing(key.database, &[&key.name])? > 0
-        {
-            self.report.kept_count += 1;
-            return Ok(());
+        if has_parts {
+            return self.write_staged(key, value, expires_at, part_bytes);
         }
-        let result = match value {
+        let request = match value {
             Value::String(value) if value.len() > self.value_bytes_max => {
                 self.skip_key(key, "too large", TOO_LARGE);
                 return Ok(());
@@ -232,43 +259,82 @@ impl Loader {
                 let mut args = vec![b"SET", &key.name[..], &value];
                 args.extend(expires_at.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
                 args.extend(self.keeps_existing.then_some(&b"NX"[..]));
-                let request = request(&args);
-                return self.enqueue(key, request);
-            }
-            Value::Hash(hash) if has_parts => self.write_fields(&key, &hash, part_bytes),
-            Value::Collection(contents) if has_parts => {
-                self.write_pieces(&key, contents, part_bytes)
+                request(&args)
             }
             value => {
-                let (payload, time) = (dump(&value, now()), expires_at.as_deref().unwrap_or("0"));
+                let (payload, time) = (dump(&value, now()), expires_at.unwrap_or("0"));
                 let mut args =
                     vec![b"RESTORE", &key.name[..], time.as_bytes(), &payload, b"ABSTTL"];
                 args.extend((!self.keeps_existing).then_some(&b"REPLACE"[..]));
-                let request = request(&args);
-                return self.enqueue(key, request);
+                request(&args)
             }
         };
-        // The key must not expire between two parts.
-        let expire =
-            |time: String| self.send_part(&key, &[b"PEXPIREAT", &key.name, time.as_bytes()]);
-        let error = match result.and_then(|()| expires_at.map_or(Ok(()), expire)) {
-            Ok(()) => {
-                self.on_written(key.database);
-                return Ok(());
+        self.enqueue(key, request)
+    }
+
+    /// Writes a hash or another collection in parts.
+    fn write_staged(
+        &mut self,
+        key: Key,
+        value: Value,
+        expires_at: Option<&str>,
+        part_bytes: usize,
+    ) -> Result {
+        let staged = Key { database: key.database, name: staging_name(&key.name) };
+        let result = if self.keeps_existing && self.count_existing(key.database, &[&key.name])? > 0
+        {
+            Ok(false)
+        } else {
+            match value {
+                Value::Hash(hash) => self.write_fields(&staged, &hash, part_bytes),
+                Value::Collection(contents) => self.write_pieces(&staged, contents, part_bytes),
+                Value::String(_) | Value::Other(_) => unreachable!("only collections have parts"),
             }
+            .and_then(|()| self.publish(&staged, &key.name, expires_at))
+        };
+        if matches!(result, Ok(true)) {
+            self.on_written(key.database);
+            return Ok(());
+        }
+        if !matches!(result, Err(Incomplete::Stopped(_))) {
+            let database = self.target(key.database).unwrap_or(0);
+            let _ = self.client.call(database, &[b"DEL", &staged.name])?;
+        }
+        match result {
+            Ok(_) => {
+                self.on_kept(key);
+                Ok(())
+            }
+            Err(Incomplete::Refused(error)) => self.on_refused(key, &error),
+            Err(Incomplete::TooLarge) => self.on_refused(key, "max_value"),
+            Err(Incomplete::Interrupted) => Err(INTERRUPTED.to_owned().into()),
             Err(Incomplete::Stopped(Stop::Failed(problem))) => {
-                return Err(format!(
-                    "{problem}; {} is incomplete",
-                    describe_key(key.database, &key.name)
-                )
-                .into());
+                let staged = describe_key(staged.database, &staged.name);
+                Err(format!("{problem}; {staged} may remain until the command is repeated").into())
             }
-            Err(Incomplete::Stopped(stop)) => return Err(stop),
-            Err(Incomplete::TooLarge) => "max_value".to_owned(),
-            Err(Incomplete::Refused(error)) => error,
-        };
-        let _ = self.client.call(self.target(key.database).unwrap_or(0), &[b"DEL", &key.name])?;
-        self.on_refused(key, &error)
+            Err(Incomplete::Stopped(stop)) => Err(stop),
+        }
+    }
+
+    /// Gives a complete collection its expiry time and its name. Returns false if an existing key was
+    /// kept instead.
+    fn publish(
+        &mut self,
+        staged: &Key,
+        name: &[u8],
+        expires_at: Option<&str>,
+    ) -> Result<bool, Incomplete> {
+        // This comes last, because the key must not expire between two parts.
+        if let Some(time) = expires_at {
+            self.send_part(staged, &[b"PEXPIREAT", &staged.name, time.as_bytes()])?;
+        }
+        let command: &[u8] = if self.keeps_existing { b"RENAMENX" } else { b"RENAME" };
+        match self.send_parts(staged, &[&request(&[command, &staged.name, name])]) {
+            Ok(replies) => Ok(replies != [resp::Value::Integer(0)]),
+            // An attempt with an unknown outcome has renamed it, or it has just expired.
+            Err(Incomplete::Refused(error)) if error == "ERR no such key" => Ok(true),
+            Err(incomplete) => Err(incomplete),
+        }
     }
 
     fn write_pieces(
@@ -327,20 +393,34 @@ impl Loader {
                 part.chunk_by(|a, b| a.expires_at == b.expires_at).map(encode).collect();
             self.send_parts(key, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
         }
-        Ok(())
+        // Unlike the parts of other collections, these also succeed if the key was deleted meanwhile.
+        let replies = self.send_parts(key, &[&request(&[b"HLEN", &key.name])])?;
+        let horizon = WallTime::from_millis(now().as_millis() + CLOCK_MARGIN_MS);
+        let count_min = Fields::new(hash).live_count(horizon);
+        match replies[..] {
+            [resp::Value::Integer(count)] if count.unsigned_abs() >= count_min as u64 => Ok(()),
+            _ => Err(Incomplete::Refused("the hash was deleted between two parts".to_owned())),
+        }
     }
 
     fn send_part(&mut self, key: &Key, args: &[&[u8]]) -> Result<(), Incomplete> {
         if args[2..].iter().any(|arg| arg.len() > self.value_bytes_max) {
             return Err(Incomplete::TooLarge);
         }
-        self.send_parts(key, &[&request(args)])
+        self.send_parts(key, &[&request(args)]).map(drop)
     }
 
-    fn send_parts(&mut self, key: &Key, requests: &[&[u8]]) -> Result<(), Incomplete> {
+    fn send_parts(
+        &mut self,
+        key: &Key,
+        requests: &[&[u8]],
+    ) -> Result<Vec<resp::Value>, Incomplete> {
+        if self.is_interrupted.load(Ordering::Relaxed) {
+            return Err(Incomplete::Interrupted);
+        }
         let database = self.target(key.database).unwrap_or(0);
         let replies = self.client.repeat(database, requests).map_err(Incomplete::Stopped)?;
-        replies.into_iter().try_for_each(|reply| reply.map(drop).map_err(Incomplete::Refused))
+        replies.into_iter().map(|reply| reply.map_err(Incomplete::Refused)).collect()
     }
 
     /// Queues the write of a key, and sends the batch if it is full.
@@ -365,13 +445,18 @@ impl Loader {
         let replies = self.client.repeat(database, &requests)?;
         for ((key, _), reply) in batch.into_iter().zip(replies) {
             match reply {
-                Ok(resp::Value::Null) => self.report.kept_count += 1,
-                Err(error) if error.starts_with("BUSYKEY") => self.report.kept_count += 1,
+                Ok(resp::Value::Null) => self.on_kept(key),
+                Err(error) if error.starts_with("BUSYKEY") => self.on_kept(key),
                 Ok(_) => self.on_written(key.database),
                 Err(error) => self.on_refused(key, &error)?,
             }
         }
         Ok(())
+    }
+
+    fn on_kept(&mut self, key: Key) {
+        self.report.kept_count += 1;
+        self.kept_keys.push(key);
     }
 
     fn on_written(&mut self, database: u64) {
@@ -397,8 +482,25 @@ impl Loader {
         Ok(())
     }
 
-    fn skip_key(&mut self, key: Key, category: &str, reason: &str) {
+    /// Reports a key as skipped.
+    pub(super) fn skip_key(&mut self, key: Key, category: &str, reason: &str) {
         self.report.skip(category, &format!("{}: {reason}", describe_key(key.database, &key.name)));
         self.skipped_keys.push(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn staging_name_has_the_same_slot() {
+        let late_tag = format!("{}{{tag}}", "x".repeat(STAGING_PREFIX_BYTES_MAX - 2));
+        for name in ["", "jobs", "{tag}jobs", "a{}b", "a{b", "a}b", "}{", &late_tag] {
+            let staged = staging_name(name.as_bytes());
+            assert_eq!(Slot::for_key(&staged), Slot::for_key(name.as_bytes()), "{name}");
+            assert_ne!(staged, name.as_bytes());
+        }
+        assert_eq!(staging_name(b"{tag}jobs"), b"{tag}jobs.gridkv-partial.0");
     }
 }

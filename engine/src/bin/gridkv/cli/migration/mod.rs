@@ -20,18 +20,22 @@ pub(super) mod verify;
 
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Arg, ArgAction, ArgMatches};
 use gridkv::WallTime;
 use gridkv_core::commands::aof::follow::Mapping;
 use gridkv_net::tls::ClientFiles;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::connection::{Address, Failure};
 use super::doctor::available_memory_bytes;
 use super::{flag, optional};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const INTERRUPTED: &str = "interrupted";
 /// Maximum number of bytes printed of a key.
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
 
@@ -103,6 +107,17 @@ fn source_address(text: &str, matches: &ArgMatches) -> Result<Address, String> {
 /// Parses the comma-separated addresses of members of one cluster.
 fn node_addresses(text: &str) -> Result<Vec<Address>, String> {
     text.split(',').map(Address::of_node).collect()
+}
+
+/// Makes the first SIGINT or SIGTERM set the result. The second ends the process.
+fn register_signals() -> Result<Arc<AtomicBool>, String> {
+    let flag = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&flag))
+            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&flag)))
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(flag)
 }
 
 fn now() -> WallTime {

@@ -9,6 +9,7 @@
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Arg, ArgAction, ArgMatches};
@@ -16,7 +17,7 @@ use gridkv::backup::restore::{KeyFilter, RestoreOptions, Selection, random_bytes
 use gridkv::{Config, Engine};
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::aof::RecoveredKey;
-use gridkv_core::commands::aof::follow::Mapping;
+use gridkv_core::commands::aof::follow::{Key, Mapping};
 use gridkv_core::error::error_chain;
 use gridkv_core::resp::Value;
 use gridkv_storage::directory::Directory;
@@ -24,12 +25,14 @@ use gridkv_storage::directory::Directory;
 use super::client::Client;
 use super::loader::Loader;
 use super::values::read_gridkv;
-use super::{Progress, Result, file_error, log, node_addresses};
+use super::verify::difference;
+use super::{INTERRUPTED, Progress, Result, file_error, log, node_addresses, register_signals};
 use crate::cli::connection::Address;
 use crate::cli::{flag, print_line, required, switch};
 
 /// The number of keys that are read at once. Each is held in memory.
 const KEYS_PER_READ: usize = 32;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The last second of the year 9999. Later times cannot be formatted.
 const SECONDS_MAX: u64 = 253_402_300_799;
 
@@ -66,6 +69,7 @@ pub(in crate::cli) fn run(
     let nodes = node_addresses(required(matches, "node"))?;
     Client::connect(&nodes)?;
 
+    let is_interrupted = register_signals()?;
     let (work_dir, is_partial) = (WorkDir::create()?, selection.allows_partial);
     let destination = &work_dir.0.join("data");
     let options = RestoreOptions {
@@ -75,15 +79,18 @@ pub(in crate::cli) fn run(
         segment_bytes: None,
         scratch_bytes,
     };
-    let key_count = extract(&options, &filter)?;
+    let key_count = work_dir.exit_on_signal(&is_interrupted, || extract(&options, &filter))?;
     let (_engine, mut source) = serve(destination, &work_dir.0.join("socket"))?;
 
     let mut loader = Loader::connect(&nodes, "gridkv-restore", &mapping)?;
     loader.keeps_existing = !matches.get_flag("replace");
-    if loader.keeps_existing && !matches.get_flag("keep-existing") {
+    loader.is_interrupted = is_interrupted;
+    let expects_absence = loader.keeps_existing && !matches.get_flag("keep-existing");
+    if expects_absence {
         check_absent(&mut source, &filter.databases, &mut loader)?;
     }
-    let copied = copy(&mut source, &filter.databases, &mut loader).map_err(String::from);
+    let copied =
+        copy(&mut source, &filter.databases, &mut loader, expects_absence).map_err(String::from);
     let report = &mut loader.report;
     let copied_count = copied.map_err(|problem| {
         format!("{problem}; {} keys were written before that", report.written_count)
@@ -116,13 +123,33 @@ impl WorkDir {
         created.map_err(|error| format!("{}; set TMPDIR", file_error(&path, error)))?;
         Ok(Self(path))
     }
+
+    /// Runs work that cannot be cancelled. After a signal, removes the directory and ends the process.
+    fn exit_on_signal<T: Send>(&self, flag: &AtomicBool, work: impl FnOnce() -> T + Send) -> T {
+        std::thread::scope(|scope| {
+            let worker = scope.spawn(work);
+            while !worker.is_finished() {
+                if flag.load(Ordering::Relaxed) {
+                    self.remove();
+                    log("interrupted; no key was written");
+                    std::process::exit(1);
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn remove(&self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            log(&format!("cannot remove {}", file_error(&self.0, error)));
+        }
+    }
 }
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            log(&format!("cannot remove {}", file_error(&self.0, error)));
-        }
+        self.remove();
     }
 }
 
@@ -201,6 +228,7 @@ fn scan(
 fn check_absent(source: &mut Client, databases: &[Database], loader: &mut Loader) -> Result {
     let mut count = 0;
     scan(source, databases, |_, database, names| {
+        check_interrupt(loader)?;
         loader.count_existing(database, names).map(|it| count += it)
     })?;
     if count > 0 {
@@ -211,10 +239,16 @@ fn check_absent(source: &mut Client, databases: &[Database], loader: &mut Loader
 }
 
 /// Writes all keys, and returns their number.
-fn copy(source: &mut Client, databases: &[Database], loader: &mut Loader) -> Result<u64> {
+fn copy(
+    source: &mut Client,
+    databases: &[Database],
+    loader: &mut Loader,
+    expects_absence: bool,
+) -> Result<u64> {
     let (mut progress, mut count) = (Progress::new(), 0);
     scan(source, databases, |source, database, names| {
         for names in names.chunks(KEYS_PER_READ) {
+            check_interrupt(loader)?;
             for (name, state) in names.iter().zip(read_gridkv(source, database, names)?) {
                 let (value, expires_at) = match state {
                     Ok(Some(state)) => (Ok(state.value), state.expires_at),
@@ -225,10 +259,37 @@ fn copy(source: &mut Client, databases: &[Database], loader: &mut Loader) -> Res
                 count += 1;
             }
         }
+        loader.flush()?;
+        for key in std::mem::take(&mut loader.kept_keys) {
+            if expects_absence {
+                report_conflict(source, loader, key)?;
+            }
+        }
         loader.skipped_keys.clear();
         progress.show(|| format!("restored {count} keys"));
         Ok(())
     })?;
-    loader.flush()?;
     loader.check_evictions().map(|()| count)
+}
+
+/// Reports a key that has appeared since [`check_absent`] as skipped, unless it has the snapshot's
+/// value. A write that is repeated after an unknown outcome finds its own key.
+fn report_conflict(source: &mut Client, loader: &mut Loader, key: Key) -> Result {
+    let target = loader.target(key.database).unwrap_or(0);
+    let expected = read_gridkv(source, key.database, &[&key.name])?.remove(0);
+    let actual = read_gridkv(&mut loader.client, target, &[&key.name])?.remove(0);
+    loader.report.kept_count -= 1;
+    if difference(&expected, &actual, 0).is_some() {
+        loader.skip_key(key, "created meanwhile", "a client has created it during the restore");
+    } else {
+        loader.report.written_count += 1;
+    }
+    Ok(())
+}
+
+fn check_interrupt(loader: &Loader) -> Result {
+    if loader.is_interrupted.load(Ordering::Relaxed) {
+        return Err(INTERRUPTED.to_owned().into());
+    }
+    Ok(())
 }

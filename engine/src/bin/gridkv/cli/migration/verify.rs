@@ -345,7 +345,11 @@ impl Verifier {
 }
 
 /// Describes how a key differs, and whether that is serious.
-fn difference(expected: &Reading, actual: &Reading, tolerance: u64) -> Option<(String, bool)> {
+pub(super) fn difference(
+    expected: &Reading,
+    actual: &Reading,
+    tolerance: u64,
+) -> Option<(String, bool)> {
     fn live(reading: &Reading) -> Result<Option<&State>, &String> {
         let is_empty = |it: &State| matches!(&it.value, rdb::Value::Hash(hash) if Fields::new(hash).live_count(now()) == 0);
         Ok(reading.as_ref()?.as_ref().filter(|it| !is_empty(it)))

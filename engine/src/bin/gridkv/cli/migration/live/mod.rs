@@ -26,14 +26,13 @@ use std::time::{Duration, Instant};
 use gridkv::migration::Source;
 use gridkv_core::commands::aof::follow::Mapping;
 use gridkv_core::resp::Value;
-use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::state::{Directory, dump_path};
 use super::client::Client;
 use super::import::import;
 use super::loader::{Loader, Report};
 use super::topology::{self, Primary, Slots};
-use super::{Progress, Result, Stop, log, value_memory_bytes};
+use super::{Progress, Result, Stop, log, register_signals, value_memory_bytes};
 use crate::cli::connection::Address;
 use crate::cli::{format_bytes, print_line};
 
@@ -249,17 +248,6 @@ impl Attempt {
 
 fn interrupted() -> Stop {
     Stop::Failed("interrupted before the copy was complete; run the same command again".to_owned())
-}
-
-/// Makes the first SIGINT or SIGTERM set the result. The second ends the process.
-fn register_signals() -> Result<Arc<AtomicBool>, String> {
-    let flag = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&flag))
-            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&flag)))
-            .map_err(|error| error.to_string())?;
-    }
-    Ok(flag)
 }
 
 fn discover(options: &Options) -> Result<Vec<Primary>> {
