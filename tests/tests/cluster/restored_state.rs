@@ -255,7 +255,6 @@ const SECOND_PART: Trigger = ("RESTORE", 1);
 /// A node that was flushed after a snapshot.
 struct Flushed {
     node: ServerProcess,
-    client: Client,
     snapshot: String,
     expected: [String; 8],
     /// The `TMPDIR` of the tool.
@@ -275,12 +274,12 @@ impl Flushed {
         client.cmd_ok("FLUSHALL");
         let scratch = dir.path().join("tmp");
         std::fs::create_dir(&scratch).expect("the directory is created");
-        Self { node, client, snapshot, expected, scratch, _dir: dir }
+        Self { node, snapshot, expected, scratch, _dir: dir }
     }
 
     /// Restores, and calls `act` with the tool's process ID and the key before one of its requests.
     fn restore(
-        &mut self,
+        &self,
         options: &str,
         trigger: Trigger,
         act: impl FnOnce(&mut Client, Pid, &str) -> Option<Reply>,
@@ -291,78 +290,102 @@ impl Flushed {
         tool.args(options.split(' ')).env("TMPDIR", &self.scratch);
         let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
         let (key, release) = held.recv_timeout(DEADLINE).expect("the tool sends the request");
-        let fate = act(&mut self.client, Pid::from_child(&tool), &key);
+        let fate = act(&mut self.node.connect(), Pid::from_child(&tool), &key);
         fate.into_iter().for_each(|it| release.send(it).expect("the relay waits"));
         tool.wait_with_output().expect("the tool exits").into()
     }
 
-    fn keys(&mut self) -> String {
-        self.client.cmd_text("KEYS *")
+    fn cmd(&self, line: &str) -> String {
+        self.node.connect().cmd_text(line)
     }
+}
+
+fn kill(_: &mut Client, tool: Pid, _: &str) -> Option<Reply> {
+    kill_process(tool, Signal::KILL).expect("the tool is running");
+    None
 }
 
 #[test]
 #[ignore = "slow"]
 fn live_restore_keeps_concurrent_writes() {
-    let mut flushed = Flushed::new();
+    let flushed = Flushed::new();
     let push = |client: &mut Client, _, _: &str| {
         assert_eq!(client.cmd_text("RPUSH job:list new"), "1");
         Some(Reply::Deliver)
     };
     flushed.restore("--match job:list", SECOND_PART, push).assert_failure("key \"job:list\"");
-    assert_eq!(flushed.client.cmd_text("LPOP job:list 9"), "new");
+    assert_eq!(flushed.cmd("LPOP job:list 9"), "new");
     let kept = flushed.restore("--match job:list --keep-existing", SECOND_PART, push);
     assert_eq!(kept.assert_success().trim(), "0 keys were written; 1 existing keys were kept");
-    assert_eq!(flushed.client.cmd_text("LPOP job:list 9"), "new");
+    assert_eq!(flushed.cmd("LPOP job:list 9"), "new");
 
     let created = flushed.restore("--match job:stream", ("RESTORE", 0), |client, _, _| {
         client.cmd_ok("XGROUP CREATE job:stream group 0 MKSTREAM");
         Some(Reply::Deliver)
     });
     created.assert_failure("key \"job:stream\"");
-    assert_eq!(flushed.keys(), "job:stream");
+    assert_eq!(flushed.cmd("KEYS *"), "job:stream");
 }
 
 #[test]
 #[ignore = "slow"]
 fn failed_live_restore_keeps_the_old_value() {
-    let mut flushed = Flushed::new();
-    for (name, trigger) in [("job:list", SECOND_PART), ("large", ("HSET", 1))] {
-        flushed.client.cmd_ok(&format!("SET {name} old"));
+    let flushed = Flushed::new();
+    for (name, trigger) in
+        [("job:list", SECOND_PART), ("job:list", ("RENAME", 0)), ("large", ("HSET", 2))]
+    {
+        flushed.cmd(&format!("SET {name} old"));
         let failed =
             flushed.restore(&format!("--replace --match {name}"), trigger, |it, _, key| {
                 assert_eq!(it.cmd_text(&format!("DEL {key}")), "1");
                 Some(Reply::Deliver)
             });
         failed.assert_failure(name);
-        assert_eq!(flushed.keys(), name);
-        assert_eq!(flushed.client.cmd_text(&format!("GETDEL {name}")), "old");
+        assert_eq!(flushed.cmd("KEYS *"), name);
+        assert_eq!(flushed.cmd(&format!("GETDEL {name}")), "old");
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn interrupted_live_restore_can_be_repeated() {
-    let mut flushed = Flushed::new();
+    let flushed = Flushed::new();
     let terminated = flushed.restore("--match job:list", SECOND_PART, |_, tool, _| {
         kill_process(tool, Signal::TERM).unwrap();
         Some(Reply::Deliver)
     });
     terminated.assert_failure("interrupted");
-    assert_eq!(flushed.keys(), "");
+    assert_eq!(flushed.cmd("KEYS *"), "");
     assert_eq!(std::fs::read_dir(&flushed.scratch).unwrap().count(), 0);
 
-    flushed.restore("--match job:list", SECOND_PART, |_, tool, _| {
-        kill_process(tool, Signal::KILL).unwrap();
-        None
-    });
-    assert_eq!(flushed.client.cmd_text("EXISTS job:list"), "0");
+    flushed.restore("--match job:list", SECOND_PART, kill);
+    let staged = flushed.cmd("KEYS *");
+    assert!(staged.starts_with("job:list.gridkv-partial."), "{staged}");
+    let seconds: u32 = flushed.cmd(&format!("TTL {staged}")).parse().unwrap();
+    assert!(seconds <= 600);
+    flushed.cmd(&format!("DEL {staged}"));
     // A request that is repeated after a lost reply finds its own result.
     for name in ["RENAMENX", "SET"] {
         let repeated = flushed.restore("--match job:*", (name, 0), |_, _, _| Some(Reply::Lose));
         assert_eq!(repeated.assert_success().trim(), "6 keys were written");
-        assert!(READS.map(|it| flushed.client.cmd_text(it)) == flushed.expected);
-        assert_eq!(flushed.client.cmd_text("DBSIZE"), "6");
-        flushed.client.cmd_ok("FLUSHALL");
+        assert!(READS.map(|it| flushed.cmd(it)) == flushed.expected);
+        assert_eq!(["DBSIZE", "TTL job:list"].map(|it| flushed.cmd(it)), ["6", "-1"]);
+        flushed.cmd("FLUSHALL");
     }
+}
+
+/// The second run is killed after its first part, just before the first one renames its key.
+#[test]
+#[ignore = "slow"]
+fn overlapping_live_restores_do_not_interfere() {
+    let flushed = Flushed::new();
+    let options = "--match job:list --match large";
+    let first = flushed.restore(options, ("RENAMENX", 0), |_, _, key| {
+        let trigger = if key.starts_with("large") { ("HSET", 2) } else { SECOND_PART };
+        flushed.restore(options, trigger, kill);
+        Some(Reply::Deliver)
+    });
+    first.assert_success();
+    let reads = ["LLEN job:list", "TTL job:list", "HLEN large", "TTL large"];
+    assert_eq!(reads.map(|it| flushed.cmd(it)), ["1200", "-1", "1200", "-1"]);
 }

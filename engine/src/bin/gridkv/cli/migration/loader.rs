@@ -1,27 +1,24 @@
 //! Writes whole keys to a node, and reports those that it cannot.
 //!
-//! A key is written exactly or not at all. A large collection is built in parts under a
-//! [staging name](staging_name) and then renamed, so clients never see or change an incomplete one.
-//!
-//! Every write replaces its key, or adds a part at a given offset, so it can be repeated after an
-//! unknown outcome. If existing keys are kept, such a repeated write may count its own key as one of
-//! them.
+//! A key is written exactly or not at all: with one request, or through [`Staging`]. Every request can
+//! be repeated after an unknown outcome. If existing keys are kept, such a repeated write may count
+//! its own key as one of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use gridkv::{KEY_BYTES_MAX, WallTime};
-use gridkv_cluster::Slot;
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
-use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
+use gridkv_core::commands::rdb::{Value, dump};
 use gridkv_core::resp;
 use gridkv_core::types::hash::Fields;
 
 use super::client::Client;
-use super::{INTERRUPTED, Result, Stop, describe_key, log, now};
+use super::staging::{Incomplete, Outcome, Staging, staging_name};
+use super::{INTERRUPTED, Result, describe_key, log, now};
 use crate::cli::connection::{Address, info_field, request};
 
 /// Maximum number of requests and of bytes sent before their replies are read.
@@ -29,10 +26,6 @@ pub(super) const BATCH_REQUESTS_MAX: usize = 1_024;
 pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
 /// A larger collection is sent in parts, so that no request occupies a core for long.
 const PART_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of bytes of a key with which its staging name begins.
-const STAGING_PREFIX_BYTES_MAX: usize = 1 << 10;
-/// How far the clock of a node may be ahead, in milliseconds.
-const CLOCK_MARGIN_MS: u64 = 60_000;
 /// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 /// The reason for skipping a value that exceeds the node's limit.
@@ -85,24 +78,6 @@ impl Report {
         *self.skipped.entry(category.to_owned()).or_default() += 1;
         log(&format!("skipped {description}"));
     }
-}
-
-/// Why a collection was not written completely.
-enum Incomplete {
-    Refused(String),
-    TooLarge,
-    Interrupted,
-    Stopped(Stop),
-}
-
-/// Returns the name under which a collection is built. It has the slot of `name`, so renaming it
-/// takes constant time, and the same prefix, so the same ACL rules apply. It is the same in each run,
-/// so a repeated run replaces what a killed one has left.
-fn staging_name(name: &[u8]) -> Vec<u8> {
-    let (prefix, slot) = (&name[..name.len().min(STAGING_PREFIX_BYTES_MAX)], Slot::for_key(name));
-    // Unless the prefix has a hash tag, about one candidate in 16,384 fits.
-    let candidate = |number: u64| [prefix, format!(".gridkv-partial.{number}").as_bytes()].concat();
-    (0..=u64::MAX).map(candidate).find(|it| Slot::for_key(it) == slot).expect("one of them fits")
 }
 
 /// Writes keys in batches. Call [`Loader::flush`] at the end.
@@ -191,10 +166,7 @@ impl Loader {
             Ok(_) if key.name.len() > key_bytes_max => {
                 ("too large".to_owned(), format!("the key exceeds {key_bytes_max} bytes"))
             }
-            Ok(value) => {
-                let expires_at = expires_at.map(|at| at.to_string());
-                return self.write_value(key, value, expires_at.as_deref());
-            }
+            Ok(value) => return self.write_value(key, value, expires_at),
         };
         self.skip_key(key, &category, &reason);
         Ok(())
@@ -239,7 +211,7 @@ impl Loader {
         Ok(())
     }
 
-    fn write_value(&mut self, key: Key, value: Value, expires_at: Option<&str>) -> Result {
+    fn write_value(&mut self, key: Key, value: Value, expires_at: Option<u64>) -> Result {
         // `RESTORE` also limits the number of fields, to one per 16 bytes of the maximum.
         let part_bytes = PART_BYTES_MAX.min(self.value_bytes_max / 8);
         let has_parts = match &value {
@@ -250,6 +222,7 @@ impl Loader {
         if has_parts {
             return self.write_staged(key, value, expires_at, part_bytes);
         }
+        let expires_at = expires_at.map(|at| at.to_string());
         let request = match value {
             Value::String(value) if value.len() > self.value_bytes_max => {
                 self.skip_key(key, "too large", TOO_LARGE);
@@ -262,7 +235,7 @@ impl Loader {
                 request(&args)
             }
             value => {
-                let (payload, time) = (dump(&value, now()), expires_at.unwrap_or("0"));
+                let (payload, time) = (dump(&value, now()), expires_at.as_deref().unwrap_or("0"));
                 let mut args =
                     vec![b"RESTORE", &key.name[..], time.as_bytes(), &payload, b"ABSTTL"];
                 args.extend((!self.keeps_existing).then_some(&b"REPLACE"[..]));
@@ -277,150 +250,32 @@ impl Loader {
         &mut self,
         key: Key,
         value: Value,
-        expires_at: Option<&str>,
+        expires_at: Option<u64>,
         part_bytes: usize,
     ) -> Result {
-        let staged = Key { database: key.database, name: staging_name(&key.name) };
-        let result = if self.keeps_existing && self.count_existing(key.database, &[&key.name])? > 0
-        {
-            Ok(false)
-        } else {
-            match value {
-                Value::Hash(hash) => self.write_fields(&staged, &hash, part_bytes),
-                Value::Collection(contents) => self.write_pieces(&staged, contents, part_bytes),
-                Value::String(_) | Value::Other(_) => unreachable!("only collections have parts"),
-            }
-            .and_then(|()| self.publish(&staged, &key.name, expires_at))
-        };
-        if matches!(result, Ok(true)) {
-            self.on_written(key.database);
+        if self.keeps_existing && self.count_existing(key.database, &[&key.name])? > 0 {
+            self.on_kept(key);
             return Ok(());
         }
-        if !matches!(result, Err(Incomplete::Stopped(_))) {
-            let database = self.target(key.database).unwrap_or(0);
-            let _ = self.client.call(database, &[b"DEL", &staged.name])?;
+        let staging = Staging {
+            database: self.target(key.database).unwrap_or(0),
+            client: &mut self.client,
+            name: staging_name(&key.name),
+            part_bytes,
+            value_bytes_max: self.value_bytes_max,
+            keeps_existing: self.keeps_existing,
+            is_interrupted: &self.is_interrupted,
+        };
+        match staging.write(&key.name, value, expires_at) {
+            Ok(Outcome::Written) => self.on_written(key.database),
+            Ok(Outcome::Kept) => self.on_kept(key),
+            Ok(Outcome::Expired) => self.report.expired_count += 1,
+            Err(Incomplete::Refused(error)) => self.on_refused(key, &error)?,
+            Err(Incomplete::TooLarge) => self.skip_key(key, "too large", TOO_LARGE),
+            Err(Incomplete::Interrupted) => return Err(INTERRUPTED.to_owned().into()),
+            Err(Incomplete::Stopped(stop)) => return Err(stop),
         }
-        match result {
-            Ok(_) => {
-                self.on_kept(key);
-                Ok(())
-            }
-            Err(Incomplete::Refused(error)) => self.on_refused(key, &error),
-            Err(Incomplete::TooLarge) => self.on_refused(key, "max_value"),
-            Err(Incomplete::Interrupted) => Err(INTERRUPTED.to_owned().into()),
-            Err(Incomplete::Stopped(Stop::Failed(problem))) => {
-                let staged = describe_key(staged.database, &staged.name);
-                Err(format!("{problem}; {staged} may remain until the command is repeated").into())
-            }
-            Err(Incomplete::Stopped(stop)) => Err(stop),
-        }
-    }
-
-    /// Gives a complete collection its expiry time and its name. Returns false if an existing key was
-    /// kept instead.
-    fn publish(
-        &mut self,
-        staged: &Key,
-        name: &[u8],
-        expires_at: Option<&str>,
-    ) -> Result<bool, Incomplete> {
-        // This comes last, because the key must not expire between two parts.
-        if let Some(time) = expires_at {
-            self.send_part(staged, &[b"PEXPIREAT", &staged.name, time.as_bytes()])?;
-        }
-        let command: &[u8] = if self.keeps_existing { b"RENAMENX" } else { b"RENAME" };
-        match self.send_parts(staged, &[&request(&[command, &staged.name, name])]) {
-            Ok(replies) => Ok(replies != [resp::Value::Integer(0)]),
-            // An attempt with an unknown outcome has renamed it, or it has just expired.
-            Err(Incomplete::Refused(error)) if error == "ERR no such key" => Ok(true),
-            Err(incomplete) => Err(incomplete),
-        }
-    }
-
-    fn write_pieces(
-        &mut self,
-        key: &Key,
-        contents: Contents,
-        part_bytes: usize,
-    ) -> Result<(), Incomplete> {
-        contents.for_each_piece(part_bytes, |Piece { value, offset, index }| {
-            let (payload, offset) = (dump(&value, WallTime::EPOCH), offset.to_string());
-            let mut args = vec![b"RESTORE", &key.name[..], b"0", &payload, b"REPLACE", b"APPEND"];
-            args.extend([offset.as_str()].into_iter().chain(index).map(str::as_bytes));
-            self.send_part(key, &args)
-        })
-    }
-
-    fn write_fields(
-        &mut self,
-        key: &Key,
-        hash: &[u8],
-        part_bytes: usize,
-    ) -> Result<(), Incomplete> {
-        self.send_part(key, &[b"DEL", &key.name])?;
-        let fields = hash_in_index_order(hash, now());
-        let mut rest = &fields[..];
-        while !rest.is_empty() {
-            let mut bytes = 0;
-            let is_full = rest.iter().position(|it| {
-                bytes += it.name.len() + it.value.len() + 32;
-                bytes > part_bytes
-            });
-            let mut part =
-                rest.split_off(..is_full.unwrap_or(rest.len()).max(1)).unwrap_or_default().to_vec();
-            if part.iter().any(|it| it.name.len().max(it.value.len()) > self.value_bytes_max) {
-                return Err(Incomplete::TooLarge);
-            }
-            part.sort_by_key(|it| it.expires_at);
-            let encode = |run: &[gridkv_core::types::hash::Field<'_>]| {
-                let (time, count) =
-                    (run[0].expires_at.map(|at| at.as_millis().to_string()), run.len().to_string());
-                let mut args: Vec<&[u8]> = match &time {
-                    Some(at) => vec![
-                        b"HSETEX",
-                        &key.name,
-                        b"PXAT",
-                        at.as_bytes(),
-                        b"FIELDS",
-                        count.as_bytes(),
-                    ],
-                    None => vec![b"HSET", &key.name],
-                };
-                args.extend(run.iter().flat_map(|it| [it.name, it.value]));
-                request(&args)
-            };
-            let requests: Vec<_> =
-                part.chunk_by(|a, b| a.expires_at == b.expires_at).map(encode).collect();
-            self.send_parts(key, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
-        }
-        // Unlike the parts of other collections, these also succeed if the key was deleted meanwhile.
-        let replies = self.send_parts(key, &[&request(&[b"HLEN", &key.name])])?;
-        let horizon = WallTime::from_millis(now().as_millis() + CLOCK_MARGIN_MS);
-        let count_min = Fields::new(hash).live_count(horizon);
-        match replies[..] {
-            [resp::Value::Integer(count)] if count.unsigned_abs() >= count_min as u64 => Ok(()),
-            _ => Err(Incomplete::Refused("the hash was deleted between two parts".to_owned())),
-        }
-    }
-
-    fn send_part(&mut self, key: &Key, args: &[&[u8]]) -> Result<(), Incomplete> {
-        if args[2..].iter().any(|arg| arg.len() > self.value_bytes_max) {
-            return Err(Incomplete::TooLarge);
-        }
-        self.send_parts(key, &[&request(args)]).map(drop)
-    }
-
-    fn send_parts(
-        &mut self,
-        key: &Key,
-        requests: &[&[u8]],
-    ) -> Result<Vec<resp::Value>, Incomplete> {
-        if self.is_interrupted.load(Ordering::Relaxed) {
-            return Err(Incomplete::Interrupted);
-        }
-        let database = self.target(key.database).unwrap_or(0);
-        let replies = self.client.repeat(database, requests).map_err(Incomplete::Stopped)?;
-        replies.into_iter().map(|reply| reply.map_err(Incomplete::Refused)).collect()
+        Ok(())
     }
 
     /// Queues the write of a key, and sends the batch if it is full.
@@ -486,21 +341,5 @@ impl Loader {
     pub(super) fn skip_key(&mut self, key: Key, category: &str, reason: &str) {
         self.report.skip(category, &format!("{}: {reason}", describe_key(key.database, &key.name)));
         self.skipped_keys.push(key);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn staging_name_has_the_same_slot() {
-        let late_tag = format!("{}{{tag}}", "x".repeat(STAGING_PREFIX_BYTES_MAX - 2));
-        for name in ["", "jobs", "{tag}jobs", "a{}b", "a{b", "a}b", "}{", &late_tag] {
-            let staged = staging_name(name.as_bytes());
-            assert_eq!(Slot::for_key(&staged), Slot::for_key(name.as_bytes()), "{name}");
-            assert_ne!(staged, name.as_bytes());
-        }
-        assert_eq!(staging_name(b"{tag}jobs"), b"{tag}jobs.gridkv-partial.0");
     }
 }

@@ -4,6 +4,7 @@
 //! - [`verify`]: compares two servers
 //! - [`export`]: to a file
 //! - [`restore_live`]: from a snapshot, through the loader
+//! - [`staging`]: how the loader writes a large collection
 //! - [`client`]: requests that survive a failover
 //! - [`topology`]: the primaries of a Redis Cluster
 //! - [`values`]: reads whole values from a server
@@ -14,6 +15,7 @@ pub(super) mod import;
 mod live;
 mod loader;
 pub(super) mod restore_live;
+mod staging;
 mod topology;
 mod values;
 pub(super) mod verify;

@@ -15,6 +15,7 @@ use gridkv_core::resp::Value;
 use gridkv_core::types::hash::Fields;
 
 use super::client::{Client, RETRY_INTERVAL};
+use super::staging::is_staging_name;
 use super::topology::{self, Slots};
 use super::values::{Expiry, State, read_gridkv};
 use super::{
@@ -238,8 +239,10 @@ impl Verifier {
             for shard in 0..self.target.shards.len() {
                 let mut cursor = Some(b"0".to_vec());
                 while cursor.is_some() {
-                    let keys =
+                    let mut keys =
                         self.target.scan(shard, self.target_database(database), &mut cursor)?;
+                    // These belong to a running import, or expire after a killed one.
+                    keys.retain(|it| !is_staging_name(it));
                     let names: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
                     let exists =
                         self.source.ask(database, &names, |key| [request(&[b"EXISTS", key])])?;
