@@ -34,7 +34,7 @@ MIRIFLAGS="-Zmiri-permissive-provenance -Zmiri-disable-stacked-borrows $*" cargo
 const SOAK: &str = r#"
 cargo test --workspace --config .cargo/full.toml --no-run
 built=$(realpath "${CARGO_TARGET_DIR:-target}")/debug
-TESTED_SERVER=$built/gridkv-tested "$built/soak" "$@"
+TESTED_SERVER=${TESTED_SERVER:-$built/gridkv-tested} "$built/soak" "$@"
 "#;
 
 /// The checker is outside the workspace. With the workspace's lock file it reuses the dependencies.
@@ -42,7 +42,8 @@ const HISTORIES: &str = r#"
 cargo test --workspace --config .cargo/full.toml --no-run
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 cp Cargo.lock tests/histories/
-TESTED_SERVER=$target/debug/gridkv-tested cargo run --manifest-path tests/histories/Cargo.toml --target-dir "$target" -- "$@"
+export TESTED_SERVER=${TESTED_SERVER:-$target/debug/gridkv-tested}
+cargo run --manifest-path tests/histories/Cargo.toml --target-dir "$target" -- "$@"
 "#;
 
 const BENCH: &str = r#"
