@@ -386,3 +386,30 @@ fn every_member_shows_the_leader_and_waiters() {
         queue_of(status)["leader"].as_str().is_some_and(|it| it != name)
     });
 }
+
+/// An idle slot has no election, so its last term still names the draining member.
+#[test]
+#[ignore = "slow"]
+fn draining_member_is_shown_and_leads_nothing() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let leader = wait_for_some("a leader", || {
+        connect_to_database(cluster.members[0].program(), 2).cmd("RPUSH jobs job");
+        cluster.members.iter_mut().position(|it| it.metric("gridkv_cluster_led_slots") == 1)
+    });
+    let (name, other) = (cluster.members[leader].name.clone(), usize::from(leader == 0));
+    let draining = |status: &Json| -> Vec<Json> {
+        let members = status["members"].as_array().unwrap().iter();
+        members.filter(|it| it["is_draining"] == true).map(|it| it["id"].clone()).collect()
+    };
+    cluster.admin(leader, &["drain", "--force", "--wait", "10m"]).assert_success();
+    for member in &mut cluster.members {
+        member.wait_for_status("the draining member, and another leader", |status| {
+            draining(status) == [json!(name)]
+                && queue_of(status)["leader"].as_str().is_some_and(|it| it != name)
+        });
+    }
+    assert_contains(&status_text(cluster.members[other].program()), &["draining"]);
+
+    cluster.admin(leader, &["drain", "--undo"]).assert_success();
+    cluster.members[other].wait_for_status("no draining member", |it| draining(it).is_empty());
+}

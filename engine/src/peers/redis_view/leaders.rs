@@ -71,11 +71,17 @@ impl Leaders {
     }
 
     /// Returns the `elected` leader of a slot while it is reachable, and otherwise the node that the
-    /// next command will ask to lead.
-    pub(crate) fn current(&self, slot: Slot, elected: Option<NodeId>) -> Option<NodeId> {
-        let is_available =
-            |node| self.reachable.contains(&node) && self.replicas(slot.first()).contains(&node);
-        elected.filter(|it| is_available(*it)).or_else(|| self.leader(slot.first(), is_available))
+    /// next command will ask to lead. A draining node leads only if no other replica can.
+    pub(crate) fn current(
+        &self,
+        slot: Slot,
+        elected: Option<NodeId>,
+        is_draining: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let replicas = self.replicas(slot.first());
+        let elected = elected.filter(|it| replicas.contains(it));
+        let candidates = elected.into_iter().chain(replicas.iter().copied());
+        candidates.filter(|it| self.reachable.contains(it)).min_by_key(|it| is_draining(*it))
     }
 
     pub(crate) fn replicas(&self, token: Token) -> &[NodeId] {

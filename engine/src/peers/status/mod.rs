@@ -7,6 +7,7 @@ mod spans;
 pub(crate) mod usage;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_cluster::Instant;
@@ -75,6 +76,8 @@ pub(crate) struct MemberStatus {
     /// The fraction of all keys that it replicates, from 0 to 1.
     pub(crate) share: f64,
     pub(crate) is_self: bool,
+    /// True if it is alive and about to be stopped. For other members this is a few seconds old.
+    pub(crate) is_draining: bool,
     /// How far its clock was ahead of this node's at the last contact, in milliseconds.
     pub(crate) clock_skew_ms: Option<i64>,
     /// How long it has been unreachable from this node, in seconds.
@@ -233,6 +236,13 @@ impl Status {
         let skews = cores.iter().flat_map(|core| &core.clock_skews_ms).copied().collect();
         let absence_max = node.config.cluster.absence_max.as_secs();
         status.add_members(&control, &skews, absence_max);
+        for member in status.members.iter_mut().filter(|it| it.state == MemberState::Alive) {
+            member.is_draining = if member.is_self {
+                node.draining.load(Ordering::Acquire)
+            } else {
+                node.reports().is_draining(&member.id)
+            };
+        }
         status.leaders.clone_from(&control.leaders);
         if let Some(cluster_state) = &control.cluster_state {
             let topology = &cluster_state.topology;
@@ -289,6 +299,7 @@ impl Status {
                     incarnation: gossip.map_or(0, |gossip| gossip.incarnation),
                     share: cluster_state.placement.share(member.node()),
                     is_self: member.id == control.local_id,
+                    is_draining: false,
                     clock_skew_ms: skews.get(&member.node()).copied(),
                     unreachable_seconds,
                     is_overdue: unreachable_seconds
@@ -314,6 +325,7 @@ impl Status {
                     incarnation: member.incarnation,
                     share: 0.0,
                     is_self: id == control.local_id,
+                    is_draining: false,
                     clock_skew_ms: None,
                     unreachable_seconds: None,
                     is_overdue: false,

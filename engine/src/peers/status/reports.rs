@@ -47,6 +47,12 @@ impl Reports {
         }
     }
 
+    /// Returns true if the latest report of another member says that it is draining.
+    pub(super) fn is_draining(&self, member: &str) -> bool {
+        let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.get(member).is_some_and(|(_, report)| report.has(Report::DRAINING))
+    }
+
     pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
         let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);

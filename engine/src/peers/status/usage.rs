@@ -106,7 +106,9 @@ fn merge(
         let is_replica = |member: &MemberStatus| replicas.contains(&NodeId(member.node));
         let size = sizes.find(|(by, _)| by.is_some_and(is_replica)).map(|(_, size)| size);
         let elected = reports().filter_map(|(_, it)| it.term).max().map(|(_, node)| NodeId(node));
-        let node = leaders.current(slot, elected);
+        let is_draining =
+            |node| status.members.iter().any(|it| it.is_draining && NodeId(it.node) == node);
+        let node = leaders.current(slot, elected, is_draining);
         (size, status.members.iter().find(|it| Some(NodeId(it.node)) == node))
     } else {
         (estimate_size(sizes.map(|(by, size)| (by.map_or(1.0, |it| it.share), size))), None)

@@ -205,7 +205,8 @@
       const mark = shape("svg", { viewBox: "0 0 10 10", width: 10, height: 10, "aria-hidden": true });
       mark.append(shape("rect", { width: 10, height: 10, fill: color.get(it.node) ?? "none" }));
       name.prepend(mark, " ");
-      const state = it.unreachable_seconds === null || it.state === "alive" ? it.state : `${it.state} for ${span(it.unreachable_seconds)}`;
+      const condition = it.is_draining ? "draining" : it.state;
+      const state = it.unreachable_seconds === null || it.state === "alive" ? condition : `${it.state} for ${span(it.unreachable_seconds)}`;
       return [name, state, past(it.id, samples), percent(it.share), it.clock_skew_ms === null ? "–" : `${it.clock_skew_ms} ms`, sync.get(it.id) ?? "–", it.address, it.zone || "–"];
     }), "No members are known yet.");
     // The share of all keys that each zone replicates, broken down by member.

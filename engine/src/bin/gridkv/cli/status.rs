@@ -244,7 +244,11 @@ fn write_members(out: &mut String, members: &[Value]) {
         let skew = member["clock_skew_ms"].as_i64();
         vec![
             format!("{}{mark}", display(&member["id"])),
-            display(&member["state"]),
+            if member["is_draining"] == true {
+                "draining".to_owned()
+            } else {
+                display(&member["state"])
+            },
             display(&member["address"]),
             display(&member["clients"]),
             display(&member["zone"]),
