@@ -295,6 +295,10 @@ impl Flushed {
         tool.wait_with_output().expect("the tool exits").into()
     }
 
+    fn scratch_count(&self) -> usize {
+        std::fs::read_dir(&self.scratch).expect("the directory exists").count()
+    }
+
     fn cmd(&self, line: &str) -> String {
         self.node.connect().cmd_text(line)
     }
@@ -325,6 +329,14 @@ fn live_restore_keeps_concurrent_writes() {
     });
     created.assert_failure("key \"job:stream\"");
     assert_eq!(flushed.cmd("KEYS *"), "job:stream");
+
+    let mapped = flushed.restore("--match job:list --database 0:5", SECOND_PART, |client, _, _| {
+        client.cmd_ok("SELECT 5");
+        client.cmd_ok("SET job:list new");
+        Some(Reply::Deliver)
+    });
+    mapped.assert_failure("key \"job:list\" (database 5 of the target)");
+    mapped.assert_failure("--match KEY --replace");
 }
 
 #[test]
@@ -356,7 +368,7 @@ fn interrupted_live_restore_can_be_repeated() {
     });
     terminated.assert_failure("interrupted");
     assert_eq!(flushed.cmd("KEYS *"), "");
-    assert_eq!(std::fs::read_dir(&flushed.scratch).unwrap().count(), 0);
+    assert_eq!(flushed.scratch_count(), 0);
 
     flushed.restore("--match job:list", SECOND_PART, kill);
     let staged = flushed.cmd("KEYS *");
@@ -364,6 +376,9 @@ fn interrupted_live_restore_can_be_repeated() {
     let seconds: u32 = flushed.cmd(&format!("TTL {staged}")).parse().unwrap();
     assert!(seconds <= 600);
     flushed.cmd(&format!("DEL {staged}"));
+    let foreign = flushed.scratch.join("gridkv-restore-20261231");
+    std::fs::create_dir(&foreign).unwrap();
+    assert_eq!(flushed.scratch_count(), 2);
     // A request that is repeated after a lost reply finds its own result.
     for name in ["RENAMENX", "SET"] {
         let repeated = flushed.restore("--match job:*", (name, 0), |_, _, _| Some(Reply::Lose));
@@ -372,6 +387,8 @@ fn interrupted_live_restore_can_be_repeated() {
         assert_eq!(["DBSIZE", "TTL job:list"].map(|it| flushed.cmd(it)), ["6", "-1"]);
         flushed.cmd("FLUSHALL");
     }
+    // The directory of the killed run is gone.
+    assert_eq!((flushed.scratch_count(), foreign.exists()), (1, true));
 }
 
 /// The second run is killed after its first part, just before the first one renames its key.
@@ -383,6 +400,7 @@ fn overlapping_live_restores_do_not_interfere() {
     let first = flushed.restore(options, ("RENAMENX", 0), |_, _, key| {
         let trigger = if key.starts_with("large") { ("HSET", 2) } else { SECOND_PART };
         flushed.restore(options, trigger, kill);
+        assert_eq!(flushed.scratch_count(), 2);
         Some(Reply::Deliver)
     });
     first.assert_success();

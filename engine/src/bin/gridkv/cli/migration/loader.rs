@@ -330,16 +330,26 @@ impl Loader {
         } else if error.contains("Bad data format") {
             self.skip_key(key, "malformed", "the value is malformed");
         } else {
-            let (endpoint, key) =
-                (&self.client.address().endpoint, describe_key(key.database, &key.name));
+            let (endpoint, key) = (&self.client.address().endpoint, self.describe(&key));
             return Err(format!("{endpoint} rejected {key}: {error}").into());
         }
         Ok(())
     }
 
+    /// Names a key of the source, and its database on the target if that is another one.
+    fn describe(&self, key: &Key) -> String {
+        let name = describe_key(key.database, &key.name);
+        match self.target(key.database) {
+            Some(target) if target != key.database => {
+                format!("{name} (database {target} of the target)")
+            }
+            _ => name,
+        }
+    }
+
     /// Reports a key as skipped.
     pub(super) fn skip_key(&mut self, key: Key, category: &str, reason: &str) {
-        self.report.skip(category, &format!("{}: {reason}", describe_key(key.database, &key.name)));
+        self.report.skip(category, &format!("{}: {reason}", self.describe(&key)));
         self.skipped_keys.push(key);
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! Keys that the snapshot lacks are never deleted.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
@@ -32,6 +32,8 @@ use crate::cli::{flag, print_line, required, switch};
 
 /// The number of keys that are read at once. Each is held in memory.
 const KEYS_PER_READ: usize = 32;
+/// The category of the keys that a client has created during the restore.
+const CONFLICT: &str = "created meanwhile";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The last second of the year 9999. Later times cannot be formatted.
 const SECONDS_MAX: u64 = 253_402_300_799;
@@ -71,7 +73,7 @@ pub(in crate::cli) fn run(
 
     let is_interrupted = register_signals()?;
     let (work_dir, is_partial) = (WorkDir::create()?, selection.allows_partial);
-    let destination = &work_dir.0.join("data");
+    let destination = &work_dir.path.join("data");
     let options = RestoreOptions {
         selection,
         destination,
@@ -80,7 +82,7 @@ pub(in crate::cli) fn run(
         scratch_bytes,
     };
     let key_count = work_dir.exit_on_signal(&is_interrupted, || extract(&options, &filter))?;
-    let (_engine, mut source) = serve(destination, &work_dir.0.join("socket"))?;
+    let (_engine, mut source) = serve(destination, &work_dir.path.join("socket"))?;
 
     let mut loader = Loader::connect(&nodes, "gridkv-restore", &mapping)?;
     loader.keeps_existing = !matches.get_flag("replace");
@@ -101,7 +103,12 @@ pub(in crate::cli) fn run(
     if report.skipped.is_empty() || is_partial {
         return Ok(());
     }
-    Err("the restore is incomplete; use --partial to accept the skipped data".to_owned())
+    let remedy = if report.skipped.contains_key(CONFLICT) {
+        "to overwrite a key that a client has created, repeat it with --match KEY --replace"
+    } else {
+        "use --partial to accept the skipped data"
+    };
+    Err(format!("the restore is incomplete; {remedy}"))
 }
 
 /// Parses `--database`. Unlike in an import, a single number keeps its database.
@@ -112,16 +119,47 @@ fn mapping(matches: &ArgMatches) -> Result<Mapping, String> {
         .map_err(|problem| format!("--database: {problem}"))
 }
 
-/// A private temporary directory, removed on drop.
-struct WorkDir(PathBuf);
+/// A private temporary directory, removed on drop, or by the next run if this one is killed.
+struct WorkDir {
+    path: PathBuf,
+    /// The directory is locked while it is in use.
+    lock: File,
+}
 
 impl WorkDir {
+    const PREFIX: &str = "gridkv-restore-";
+    /// This file is created after the lock is taken. No directory without it counts as abandoned.
+    const MARKER: &str = "gridkv-temporary";
+
     fn create() -> Result<Self, String> {
-        let name = format!("gridkv-restore-{:08x}", u32::from_le_bytes(random_bytes()?));
+        let name = format!("{}{:08x}", Self::PREFIX, u32::from_le_bytes(random_bytes()?));
         let path = std::env::temp_dir().join(name);
         let created = DirBuilder::new().mode(0o700).create(&path);
-        created.map_err(|error| format!("{}; set TMPDIR", file_error(&path, error)))?;
-        Ok(Self(path))
+        let opened = created.and_then(|()| File::open(&path));
+        let lock = opened.map_err(|error| format!("{}; set TMPDIR", file_error(&path, error)))?;
+        let work_dir = Self { path, lock };
+        if let Err(error) = work_dir.lock_and_remove_abandoned() {
+            log(&format!("cannot look for the directories of killed restores: {error}"));
+        }
+        Ok(work_dir)
+    }
+
+    /// Marks this directory as in use, and removes those that killed runs of this user have left.
+    fn lock_and_remove_abandoned(&self) -> std::io::Result<()> {
+        self.lock.lock()?;
+        let owner = File::create(self.path.join(Self::MARKER))?.metadata()?.uid();
+        for entry in std::fs::read_dir(std::env::temp_dir())?.flatten() {
+            let path = entry.path();
+            if entry.file_name().to_string_lossy().starts_with(Self::PREFIX)
+                && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == owner)
+                && path.join(Self::MARKER).exists()
+                && let Ok(lock) = File::open(&path)
+                && lock.try_lock().is_ok()
+            {
+                drop(Self { path, lock });
+            }
+        }
+        Ok(())
     }
 
     /// Runs work that cannot be cancelled. After a signal, removes the directory and ends the process.
@@ -141,8 +179,8 @@ impl WorkDir {
     }
 
     fn remove(&self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            log(&format!("cannot remove {}", file_error(&self.0, error)));
+        if let Err(error) = std::fs::remove_dir_all(&self.path) {
+            log(&format!("cannot remove {}", file_error(&self.path, error)));
         }
     }
 }
@@ -266,7 +304,7 @@ fn copy(
             }
         }
         loader.skipped_keys.clear();
-        progress.show(|| format!("restored {count} keys"));
+        progress.show(|| format!("processed {count} keys"));
         Ok(())
     })?;
     loader.check_evictions().map(|()| count)
@@ -280,7 +318,7 @@ fn report_conflict(source: &mut Client, loader: &mut Loader, key: Key) -> Result
     let actual = read_gridkv(&mut loader.client, target, &[&key.name])?.remove(0);
     loader.report.kept_count -= 1;
     if difference(&expected, &actual, 0).is_some() {
-        loader.skip_key(key, "created meanwhile", "a client has created it during the restore");
+        loader.skip_key(key, CONFLICT, "a client has created it during the restore");
     } else {
         loader.report.written_count += 1;
     }
