@@ -51,7 +51,13 @@ impl LsmStorage {
         Ok((records, next))
     }
 
-    /// Like [`Self::scan_visible`], but includes cleared records.
+    /// Returns true if a record is in the trees only because the writer has yet to empty them. The
+    /// totals no longer include it, so it must not be removed individually.
+    pub(super) fn is_wiped(&self, meta: &RecordMeta) -> bool {
+        meta.version <= self.wiped
+    }
+
+    /// Like [`Self::scan_visible`], but includes the cleared records that need individual removal.
     pub(super) fn scan_with_cleared(
         &self,
         span: TokenRange,
@@ -82,7 +88,7 @@ impl LsmStorage {
             while let Some(record) = tree_cursor.next_with(token)? {
                 examined += 1;
                 let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
-                if !is_superseded {
+                if !is_superseded && !self.is_wiped(&record.meta()) {
                     records.push(record);
                 }
             }
@@ -146,13 +152,13 @@ impl LsmStorage {
         now: WallTime,
     ) -> fjall::Result<(Vec<ScannedRecord>, Vec<u8>)> {
         let mut expired = Vec::new();
-        for guard in self.trees.expiries.range(&self.expiry_cursor[..]..) {
+        for (examined, guard) in self.trees.expiries.range(&self.expiry_cursor[..]..).enumerate() {
             let (key, stub) = guard.into_inner()?;
             let (at, tree_key) = split_expiry_key(&key).ok_or(DecodeError)?;
-            if at > now || expired.len() >= budget {
+            if at > now || examined >= budget {
                 return Ok((expired, key.to_vec()));
             }
-            expired.push(decode(tree_key, stub)?);
+            expired.extend(Some(decode(tree_key, stub)?).filter(|it| !self.is_wiped(&it.meta())));
         }
         Ok((expired, LAST_EXPIRY.to_vec()))
     }

@@ -630,7 +630,7 @@ impl LsmStorage {
     fn pin(&mut self, token: Token, key: &[u8], stored: Option<StoredRecord>, count: u32) {
         let meta = stored.as_ref().map(|stored| stored.meta(key.len()));
         let removed = meta.filter(|meta| meta.version <= self.state.cleared);
-        if let Some(meta) = removed.filter(|meta| meta.version > self.wiped)
+        if let Some(meta) = removed.filter(|meta| !self.is_wiped(meta))
             && self.clear_cursor.is_some()
             && self.resident.find(token, key).is_none()
         {

@@ -321,6 +321,45 @@ fn collected_record_leaves_nothing_below_the_floor() {
     assert_eq!(applied, Ok(Applied::Superseded));
 }
 
+/// Creates a store that was cleared entirely. Its record stays in the trees until the next tick.
+fn wholly_cleared(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
+    let mut store = open(directory, tombstones);
+    let old = Mutation::new(b"old", Some(b"v"), version(1)).with_expiry(Some(EXPIRES_AT));
+    apply(&mut *store, &old);
+    store.close();
+    drop(store);
+    let mut store = open(directory, tombstones);
+    store.clear(version(2)).unwrap();
+    store
+}
+
+#[test]
+fn expiry_ignores_records_of_a_pending_clear() {
+    for tombstones in [Tombstones::Drop, Tombstones::Keep] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = wholly_cleared(&directory, tombstones);
+        assert_eq!(store.collect_expired(usize::MAX, EXPIRES_AT), 0);
+        assert_eq!(store.stats().key_count, 0);
+
+        // The sweep has passed this time, but must still find a later write.
+        let new = Mutation::new(b"old", Some(b"v"), version(3)).with_expiry(Some(EXPIRES_AT));
+        apply(&mut *store, &new);
+        wait_until_durable(&mut *store);
+        assert_eq!(store.collect_expired(usize::MAX, EXPIRES_AT), 1);
+    }
+}
+
+#[test]
+fn sweep_ignores_records_of_a_pending_clear() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut store = wholly_cleared(&directory, Tombstones::Keep);
+    let ticket = store.load_blocking(token_of(b"new"), b"new").unwrap();
+    store.apply(token_of(b"new"), &Mutation::new(b"new", Some(b"v"), version(4)), START).unwrap();
+    store.release(ticket);
+    store.clear(version(3)).unwrap();
+    assert_eq!(store.stats().key_count, 1);
+}
+
 /// An idle store must have no I/O in flight, because a core waits for it to complete before
 /// shutting down.
 #[test]
