@@ -32,7 +32,7 @@ const fn counter_allowance(noise: f64) -> Option<Allowance> {
     Some(Allowance { noise, per_data_byte: 0.0 })
 }
 
-const COLUMN_COUNT: usize = 14;
+const COLUMN_COUNT: usize = 15;
 /// The columns of a sample. Those without a rule are not checked for leaks.
 type Columns = [(&'static str, Option<Allowance>); COLUMN_COUNT];
 
@@ -42,7 +42,9 @@ const fn columns(disk_noise: f64) -> Columns {
         ("data, MiB", None),
         ("resident memory, MiB", Some(MEMORY)),
         ("accounted memory, MiB", Some(MEMORY)),
-        ("sockets", counter_allowance(4.0)),
+        // A client stays on a node until it fails, so the clients collect on the anchor.
+        ("client connections", None),
+        ("other sockets", counter_allowance(4.0)),
         // Each log file is open, so their number follows the disk usage, which has its own rule.
         ("open log files", None),
         ("other descriptors", counter_allowance(2.0)),
@@ -93,11 +95,12 @@ impl Samples {
         };
         let anchor = testbed.member(ANCHOR);
         let (_, page) = anchor.program().http_get("/metrics");
-        let [socket_count, log_count, other_count] = descriptor_counts(anchor)?;
+        let [client_count, socket_count, log_count, other_count] = descriptor_counts(anchor)?;
         let row = [
             max_metric(&page, "gridkv_payload_bytes ")? / MIB,
             anchor.program().resident_bytes() as f64 / MIB,
             max_metric(&page, "gridkv_used_memory_bytes ")? / MIB,
+            client_count,
             socket_count,
             log_count,
             other_count,
@@ -169,17 +172,40 @@ fn max_metric(page: &str, prefix: &str) -> Result<f64, String> {
     values.reduce(f64::max).ok_or_else(|| format!("the metrics have no {prefix}"))
 }
 
-/// Counts the descriptors of sockets, of existing files under the data directory, and all others.
-/// A file counts once, so further descriptors and those of deleted files are among the others.
-fn descriptor_counts(member: &mut Member) -> Result<[f64; 3], String> {
+/// Returns the established connections to `port` in a table of `/proc/net/tcp`, by the names that
+/// their descriptors link to. A connection that the client has closed is not among them.
+fn established_sockets(table: &str, port: u16) -> BTreeSet<String> {
+    const ESTABLISHED: &str = "01";
+    let suffix = format!(":{port:04X}");
+    let name = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, local, _, ESTABLISHED, _, _, _, _, _, inode, ..] if local.ends_with(&suffix) => {
+            Some(format!("socket:[{inode}]"))
+        }
+        _ => None,
+    };
+    table.lines().filter_map(name).collect()
+}
+
+/// Counts the descriptors of connected clients, of other sockets, of existing files under the data
+/// directory, and all others. A client or a file counts once, so its further descriptors count as
+/// other ones, as do those of deleted files.
+fn descriptor_counts(member: &mut Member) -> Result<[f64; 4], String> {
+    let table = std::fs::read_to_string(format!("/proc/{}/net/tcp", member.program().id()));
+    let table = table.map_err(|error| format!("{}: {error}", member.name))?;
+    let mut clients = established_sockets(&table, member.program().address.port());
     let entries = std::fs::read_dir(format!("/proc/{}/fd", member.program().id()));
     let entries = entries.map_err(|error| format!("{}: {error}", member.name))?;
-    let (mut counts, mut files) = ([0.0; 3], BTreeSet::new());
+    let (mut counts, mut files) = ([0.0; 4], BTreeSet::new());
     // A descriptor may be closed during the scan.
     for target in entries.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok()) {
-        let is_socket = target.to_string_lossy().starts_with("socket:");
-        let is_log = target.starts_with(&member.data) && target.is_file() && files.insert(target);
-        counts[if is_socket { 0 } else { 2 - usize::from(is_log) }] += 1.0;
+        let name = target.to_string_lossy().into_owned();
+        let kind = match () {
+            () if clients.remove(&name) => 0,
+            () if name.starts_with("socket:") => 1,
+            () if target.starts_with(&member.data) && target.is_file() && files.insert(name) => 2,
+            () => 3,
+        };
+        counts[kind] += 1.0;
     }
     Ok(counts)
 }
@@ -198,4 +224,20 @@ fn disk_bytes(directory: &Path) -> u64 {
         metadata => metadata.map_or(0, |it| it.blocks() * 512),
     });
     bytes.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_connection_is_not_a_client() {
+        // A listener, a client, a client that has closed its end, and an outgoing connection.
+        let table = "sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid
+            0: 0100007F:1CD3 00000000:0000 0A 0:0 00:0 0 0 0 11 1
+            1: 0100007F:1CD3 0100007F:A001 01 0:0 00:0 0 0 0 12 1
+            2: 0100007F:1CD3 0100007F:A002 08 0:0 00:0 0 0 0 13 1
+            3: 0100007F:A001 0100007F:1CD3 01 0:0 00:0 0 0 0 14 1";
+        assert_eq!(Vec::from_iter(established_sockets(table, 7379)), ["socket:[12]"]);
+    }
 }
