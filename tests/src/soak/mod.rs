@@ -272,6 +272,7 @@ impl Soak<'_> {
             overdue.map_or(Ok(()), |(_, what)| Err(what.clone()))
         })?;
         monitor.state().outage = Duration::ZERO;
+        monitor.state().scan_time = Duration::ZERO;
         self.log(&format!("{name} ..."));
         let mut injection =
             Injector { testbed: &mut self.testbed, monitor, rng: &mut self.rng, duration };
@@ -284,8 +285,10 @@ impl Soak<'_> {
         monitor.state().round += 1;
         let (outage, recovery) = (monitor.state().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);
+        let scan_time = monitor.state().scan_time;
         self.log(&format!(
-            "{name} {description}; healthy after {recovery:.1?}; longest wait {outage:.1?}"
+            "{name} {description}; healthy after {recovery:.1?}; longest wait {outage:.1?}, \
+             longest scan {scan_time:.1?}"
         ));
         Ok(())
     }

@@ -39,8 +39,10 @@ pub(super) struct State {
     pub(super) failed: BTreeMap<String, u64>,
     /// Latencies of the successful requests since the last sample, in microseconds.
     pub(super) latencies: Histogram<u64>,
-    /// The longest gap between two successful replies to one client in this round.
+    /// The longest gap between two successful replies to one client in this round, without scans.
     pub(super) outage: Duration,
+    /// The longest time that a client spent scanning within such a gap.
+    pub(super) scan_time: Duration,
     /// Time of each writer's last successful reply.
     pub(super) served_at: BTreeMap<u16, Instant>,
     /// For each listener, the time up to which it has received all expected notifications, and what
@@ -60,6 +62,7 @@ impl Monitor {
             failed: BTreeMap::new(),
             latencies: Histogram::new(2).expect("the precision is valid"),
             outage: Duration::ZERO,
+            scan_time: Duration::ZERO,
             served_at: BTreeMap::new(),
             pending: BTreeMap::new(),
         };
@@ -133,11 +136,13 @@ impl Monitor {
         self.state().has_failed_disk && ["MISCONF", "ERR"].iter().any(|it| error.starts_with(it))
     }
 
-    /// Records that a writer received a successful reply.
-    pub(super) fn record_served(&self, writer: u16) {
+    /// Records that a writer received a successful reply, and has scanned for `scan_time` since its
+    /// previous one. A scan visits the entire index, so it takes long even without a fault.
+    pub(super) fn record_served(&self, writer: u16, scan_time: Duration) {
         let mut state = self.state();
         if let Some(previous) = state.served_at.insert(writer, Instant::now()) {
-            state.outage = state.outage.max(previous.elapsed());
+            state.outage = state.outage.max(previous.elapsed().saturating_sub(scan_time));
+            state.scan_time = state.scan_time.max(scan_time);
         }
     }
 

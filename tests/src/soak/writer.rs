@@ -46,6 +46,8 @@ pub(super) struct Writer {
     expiring: VecDeque<(KeyModel, Instant)>,
     /// A counter that makes values, names and messages unique.
     serial: u64,
+    /// The time spent scanning since the last successful linearizable request.
+    scan_time: Duration,
 }
 
 /// The time and round before which a key must not be written.
@@ -118,6 +120,7 @@ impl Writer {
             write_once: Vec::new(),
             expiring: VecDeque::new(),
             serial: 0,
+            scan_time: Duration::ZERO,
         }
     }
 
@@ -180,7 +183,7 @@ impl Writer {
             _ => (family, Request::Single(self.random_op(family))),
         };
         if self.linearizable.call(monitor, family, key, &request)? {
-            monitor.record_served(self.number);
+            monitor.record_served(self.number, std::mem::take(&mut self.scan_time));
         }
         Ok(())
     }
@@ -267,7 +270,10 @@ impl Writer {
         let (pattern, round) = (format!("book:{}:*", self.number), monitor.round());
         let caller = &mut self.quorum.caller;
         let request = |args: &[&str]| monitor.request(caller, "scans", &[args.to_vec()]);
-        let Some(scanned) = scan_all(&pattern, request)? else { return Ok(()) };
+        let started_at = Instant::now();
+        let scanned = scan_all(&pattern, request)?;
+        self.scan_time += started_at.elapsed();
+        let Some(scanned) = scanned else { return Ok(()) };
         let write_once = self.write_once.iter().filter(|(_, written_in)| *written_in < round);
         let mut names = write_once.map(|(key, _)| self.quorum.model.key_name(*key));
         names.find(|it| !scanned.contains(it)).map_or(Ok(()), |it| Err(format!("SCAN misses {it}")))
