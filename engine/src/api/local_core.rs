@@ -120,6 +120,9 @@ impl LocalCore {
 
 impl AsFd for LocalCore {
     /// Returns a descriptor that is readable while the core has work for [`LocalCore::poll`].
+    ///
+    /// io_uring completes the core's I/O on this thread. Like a signal, that can make `epoll_wait`
+    /// or a socket call with a timeout fail with `EINTR`, in which case it must be repeated.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.hosted.wake_fd()
     }

@@ -33,9 +33,8 @@
 //!
 //! # Supported kernels
 //!
-//! Linux 6.1 has all required features (multishot accept since 5.19, multishot receive since 6.0,
-//! deferred task running since 6.1). If the kernel rejects deferred task running, cooperative task
-//! running is used. Without io_uring, use [`DataRing::portable`].
+//! Linux 6.1 has all required features (multishot accept since 5.19, multishot receive since 6.0).
+//! Without io_uring, use [`DataRing::portable`].
 
 #[expect(unsafe_code, reason = "memory is shared with the kernel")]
 mod buffers;

@@ -53,22 +53,15 @@ impl From<io::Error> for SetupError {
     }
 }
 
-/// Sets up the io_uring with the best options that the kernel accepts.
+/// Sets up the io_uring with cooperative task running.
+///
+/// Deferred task running is unsuitable, because a core with tasks sleeps on the ring's eventfd. In
+/// that mode, Linux 7.3 signals it only milliseconds after socket input has arrived.
 pub(super) fn build(config: &Config) -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
     // A multishot operation produces many completions per submission.
     let completion_count = config.submission_count * 8;
     builder.setup_taskrun_flag().setup_clamp().setup_cqsize(completion_count).dontfork();
-    let mut deferred = builder.clone();
-    deferred.setup_single_issuer().setup_defer_taskrun().setup_submit_all();
-    match deferred.build(config.submission_count) {
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            tracing::warn!(
-                "this kernel's io_uring does not support deferred task running; falling back to a \
-                 slower mode"
-            );
-            builder.setup_coop_taskrun().build(config.submission_count)
-        }
-        result => result,
-    }
+    builder.setup_single_issuer().setup_coop_taskrun().setup_submit_all();
+    builder.build(config.submission_count)
 }

@@ -499,6 +499,25 @@ fn activity_descriptor_signals_only_when_enabled() {
     assert_eq!(server.receive(1), b"b");
 }
 
+/// A Unix socket delivers its data within the call that writes it.
+#[test]
+fn activity_descriptor_signals_without_delay() {
+    let mut server = Server::new();
+    let (mut client, socket) = UnixStream::pair().unwrap();
+    socket.set_nonblocking(true).unwrap();
+    server.ring.adopt(OwnedFd::from(socket));
+    server.ring.tick(Wait::No).unwrap();
+    let activity = server.ring.activity_fd().unwrap();
+    server.ring.set_notify(true);
+    for _ in 0..20 {
+        client.write_all(b"a").unwrap();
+        assert_eq!(rustix::io::read(&activity, &mut [0; 8]), Ok(8));
+        assert_eq!(server.receive(1), b"a");
+        // Receiving may have signalled it again.
+        let _ = rustix::io::read(&activity, &mut [0; 8]);
+    }
+}
+
 #[test]
 fn many_rings_leave_no_descriptor_behind() {
     let count = || std::fs::read_dir("/proc/self/fd").unwrap().count();
