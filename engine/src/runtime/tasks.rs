@@ -96,6 +96,7 @@ fn timed<T>(
         let polled = task.as_mut().poll(context);
         let took = started_at.elapsed();
         stalls.record(Phase::Tasks, took);
+        stalls.task_time.update(|total| total + took);
         if took > SLOW_STEP {
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");

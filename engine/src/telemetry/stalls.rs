@@ -134,12 +134,15 @@ pub(crate) struct Stalls {
     pub(crate) spikes: RefCell<Spikes>,
     /// The shortest stall that counts as a spike. `None` disables spikes.
     pub(crate) spike_min: Cell<Option<Duration>>,
+    /// The time of the task steps that the event loop has not yet counted as busy time.
+    pub(crate) task_time: Cell<Duration>,
 }
 
 impl Stalls {
     pub(super) fn new(now: Instant, spike_min: Option<Duration>) -> Self {
         let windows = RefCell::new(Windows::new(now));
-        Self { windows, spikes: RefCell::default(), spike_min: Cell::new(spike_min) }
+        let spike_min = Cell::new(spike_min);
+        Self { windows, spikes: RefCell::default(), spike_min, task_time: Cell::default() }
     }
 
     pub(super) fn rotate(&self, now: Instant) {

@@ -1,10 +1,10 @@
 //! An application thread that also acts as one of the store's cores.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, LocalCore, OpenError, Shard};
-use gridkv_tests::client::{Client, bulk};
+use gridkv_tests::client::{Client, bulk, report_field};
 use gridkv_tests::node::{SHAPES, builder, with};
 use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,6 +25,26 @@ fn local_key(core: &LocalCore) -> String {
 
 fn value_len(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
     shard.get(key.as_bytes()).map(|value| value.map(<[u8]>::len))
+}
+
+/// The bounds are measured, so they hold at any speed.
+#[test]
+fn busy_time_includes_tasks_but_not_time_away() {
+    let started_at = Instant::now();
+    let mut core = builder(SHAPES[0]).open_local().unwrap();
+    let store = core.engine().handle();
+    let spin = |duration| {
+        let since = Instant::now();
+        while since.elapsed() < duration {}
+    };
+    let (task_time, time_away) = (Duration::from_millis(50), Duration::from_millis(300));
+    let task = core.block_on(store.spawn_on("key", move |_| async move { spin(task_time) }));
+    core.block_on(task.unwrap()).unwrap();
+    spin(time_away);
+    // An iteration is counted when it ends, so only the second report includes it.
+    let [_, report] = [(); 2].map(|()| core.block_on(store.metrics()).unwrap());
+    let busy = Duration::from_secs_f64(report_field(&report, "gridkv_busy_seconds_total"));
+    assert!(busy >= task_time && busy + time_away <= started_at.elapsed(), "{busy:?}");
 }
 
 /// Clients, other threads and the core's own thread share the same keys.

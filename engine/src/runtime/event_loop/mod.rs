@@ -80,7 +80,7 @@ struct EventLoop<'a, D> {
     /// The application thread that hosts the core, if any.
     host: Option<Rc<Host>>,
     next_tick_at: Instant,
-    /// The end of the latest iteration.
+    /// The end of the latest iteration, plus the time for which the loop has yielded since.
     ended_at: Instant,
     /// Since when the core has had no work, with [`Idle::Spin`].
     idle_since: Option<Instant>,
@@ -424,6 +424,7 @@ impl<D: Driver> EventLoop<'_, D> {
             let readable = self.ring_fd.readable().or(self.doorbell_fd.readable());
             readable.or(executor::sleep(timeout)).await;
         };
+        let yielded_at = Instant::now();
         match &self.host {
             None => wakeup.await,
             Some(host) => {
@@ -432,7 +433,11 @@ impl<D: Driver> EventLoop<'_, D> {
                 host.pause(idle_max, wakeup).await;
             }
         }
+        // Of the time away, only the steps of tasks were work.
+        self.ended_at += yielded_at.elapsed();
         let (state, ring) = self.driver.parts();
+        let task_time = state.recorder.stalls.task_time.take();
+        state.counters.busy_nanos += u64::try_from(task_time.as_nanos()).unwrap_or(0);
         state.tasks.swap_shards(&mut state.core);
         state.port().doorbell().mark_awake();
         ring.set_notify(false);
