@@ -4,7 +4,8 @@
 #
 #   tests/mutants.sh [NAME..]      PART=2/6 selects every sixth mutant, starting with the second
 #
-# A mutant costs up to two builds and two test runs. Of the full tier, only the unit tests and the simulator run.
+# A mutant costs up to two builds and two test runs. Of the full tier, only the unit tests, the simulator and the
+# integration tests in `slow_tests` run.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 place=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}/mutants")
@@ -20,6 +21,14 @@ cd "$place/tree"
 git fetch --quiet "$root" HEAD
 git checkout --quiet --force --detach FETCH_HEAD
 
+slow_tests=(
+    crash_loses_no_moved_element delayed_jobs_do_not_block_ready_ones every_command_matches_the_tables
+    killed_node_comes_back_and_catches_up multi_key_commands_are_atomic_within_slots
+    nodes_serve_each_others_writes_at_all_levels script_finds_cold_keys_on_both_cores
+    scripts_and_transactions_list_keys stored_reply_survives_crashes_on_all_nodes transaction_is_isolated
+    waiter_gets_each_element_once_across_failover writes_above_the_segment_size_are_durable
+)
+
 # run TIER [OPTION..]. A mutant may cause an endless loop.
 run() {
     if [ "$1" = quick ]; then
@@ -27,7 +36,8 @@ run() {
     else
         # The packages of the mutants, and the simulator.
         SEEDS=5000 timeout 60m cargo test --config .cargo/full.toml --lib "${@:2}" \
-            --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored
+            --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored &&
+            timeout 30m cargo xtask test "${@:2}" -- --ignored "${slow_tests[@]}"
     fi
 }
 

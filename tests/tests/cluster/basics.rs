@@ -112,6 +112,7 @@ fn format_reply(request: &str, reply: &Value) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_serve_each_others_writes_at_all_levels() {
     check_cross_node_reads(&mut Cluster::start(3, &Spec::memory()));
 }

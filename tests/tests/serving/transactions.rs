@@ -58,6 +58,7 @@ fn check_transfers(node: &Node) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transaction_is_isolated() {
     for node in Node::of_each_shape() {
         check_transfers(&node);

@@ -13,6 +13,8 @@ if [ "${1:-}" = --full ]; then
 fi
 # A first build is faster without it. Set it to 1 while editing.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+# With transparent huge pages for its allocator, rustc needs about a tenth less CPU time.
+export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 cargo test --workspace --exclude gridkv-bench --exclude gridkv-benches --exclude gridkv-model --exclude gridkv-sim \
     --no-default-features --tests "$@"
 echo "Not built in this tier: S3, the simulator, the model, gridkv-bench, examples and doc tests."

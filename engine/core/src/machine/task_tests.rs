@@ -91,6 +91,7 @@ fn stepped_command_is_isolated_from_exclusive_scripts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stepped_transaction_is_atomic_across_a_crash() {
     let sets = (0..20).flat_map(|it| ["a", "b"].map(|tag| format!("SET {{{tag}}}{it} v")));
     let sets: Vec<_> = sets.collect();
@@ -109,6 +110,7 @@ fn stepped_transaction_is_atomic_across_a_crash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tasks_wait_while_others_hold_much_memory() {
     let mut pair = Pair::new(None);
     for core in &mut pair.cores {
