@@ -108,11 +108,6 @@ impl Doorbell {
     /// Returns a descriptor for a core that sleeps outside its ring. It is readable from the moment
     /// the doorbell rings until the ring has consumed the signal.
     ///
-    /// The ring's own activity descriptor may report the doorbell late. To avoid unbounded
-    /// recursion, the kernel defers an eventfd signal that is raised while another eventfd is being
-    /// written. The delay lasts until the end of an RCU grace period, which is tens of
-    /// milliseconds.
-    ///
     /// # Errors
     ///
     /// Fails if the process has run out of file descriptors.

@@ -62,8 +62,8 @@ impl Enter {
     }
 }
 
-/// Returns true if the kernel has deferred work or overflowed completions, which it delivers only
-/// on entry.
+/// Returns true if the kernel has deferred work or overflowed completions, which it delivers at the
+/// latest on entry.
 pub(super) fn needs_enter(uring: &mut IoUring) -> bool {
     let submission = uring.submission();
     submission.taskrun() || submission.cq_overflow()
