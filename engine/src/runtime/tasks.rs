@@ -30,6 +30,8 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(5);
 
 /// Task steps that take longer than this are logged.
 const SLOW_STEP: Duration = Duration::from_millis(2);
+/// A core logs one slow step in this time. On a busy machine, preemption makes many steps slow.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A task that polls one call for this long without yielding is considered blocked.
 const YIELD_TIMEOUT: Duration = Duration::from_millis(200);
@@ -39,6 +41,8 @@ thread_local! {
     static STEP_COUNT: Cell<u64> = const { Cell::new(0) };
     /// True while a [`StepGuard`] exists on this thread.
     static IS_IN_STEP: Cell<bool> = const { Cell::new(false) };
+    /// The start of the last slow step that was logged.
+    static WARNED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// Marks this thread as running one step (poll) of an application task, until it returns or panics.
@@ -97,7 +101,8 @@ fn timed<T>(
         let took = started_at.elapsed();
         stalls.record(Phase::Tasks, took);
         stalls.task_time.update(|total| total + took);
-        if took > SLOW_STEP {
+        if took > SLOW_STEP && WARNED_AT.get().is_none_or(|at| started_at > at + WARNING_INTERVAL) {
+            WARNED_AT.set(Some(started_at));
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
@@ -152,10 +157,10 @@ impl Tasks {
         executor::spawn(Priority::Service, work);
     }
 
-    /// Lends the shards to tasks, or takes them back. No task is borrowing them, because none holds
-    /// them across an await.
-    pub(crate) fn swap_shards(&self, core: &mut Core) {
+    /// Lends the shards to tasks until the result is dropped.
+    pub(crate) fn lend_shards<'a>(&'a self, core: &'a mut Core) -> ShardLoan<'a> {
         core.swap_lent(&mut self.shards.borrow_mut());
+        ShardLoan { tasks: self, core }
     }
 
     /// Notifies tasks of shutdown.
@@ -231,6 +236,19 @@ impl Tasks {
     pub(crate) fn take_completed(&self) -> Vec<(ReplyPosition, ReplyChunks)> {
         assert!(!self.panicked.get(), "a command panicked");
         self.completed.take()
+    }
+}
+
+/// Returns the shards to their core, even if the event loop is dropped while it yields.
+pub(crate) struct ShardLoan<'a> {
+    tasks: &'a Tasks,
+    core: &'a mut Core,
+}
+
+impl Drop for ShardLoan<'_> {
+    fn drop(&mut self) {
+        // No task is borrowing them, because none holds them across an await.
+        self.core.swap_lent(&mut self.tasks.shards.borrow_mut());
     }
 }
 

@@ -1,9 +1,12 @@
 //! Multiple cores act as one store: commands with keys on different cores, the distribution of
 //! clients across cores, and continued service after a core panics.
 
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::task::Poll;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
+use futures_lite::future::{block_on, pending};
 use gridkv::{Error, Outcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{
@@ -215,6 +218,36 @@ fn panic_stops_only_its_own_core() {
     assert!(node.shutdown().is_err(), "shutdown reports the panic");
 }
 
+/// The executor calls a timer's waker outside of any task.
+#[test]
+fn panic_outside_a_task_stops_its_core() {
+    struct Panicking;
+    impl Wake for Panicking {
+        fn wake(self: Arc<Self>) {
+            panic!("on purpose");
+        }
+    }
+    let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
+    let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
+    let mut clients = connect_evenly(&node, 2);
+    let _task = block_on(node.handle().spawn_on(dead, async |local| {
+        let waker = Waker::from(Arc::new(Panicking));
+        loop {
+            let mut timer = Box::pin(local.sleep(Duration::from_millis(5)));
+            if timer.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+                return pending::<()>().await;
+            }
+        }
+    }));
+    wait_for("the core has stopped", || node.handle().stopped_cores() == [1]);
+    clients.iter_mut().for_each(|client| client.send(&["PING"]));
+    assert_eq!(clients.iter_mut().flat_map(Client::try_reply_bytes).count(), 1);
+    assert_eq!(node.blocking().get(dead), Err(Error::CoreStopped { core: 1 }));
+    assert_eq!(node.blocking().set(alive, "value"), Ok(()));
+    assert_eq!(http_get(node.admin(), "/healthz"), (503, "stopped cores: [1]\n".to_owned()));
+    assert!(node.shutdown().is_err(), "shutdown reports the panic");
+}
+
 /// Clients of a dead core do not count towards the connection limit.
 #[test]
 fn dead_cores_clients_free_the_limit() {
@@ -245,7 +278,7 @@ fn requests_to_a_stopping_core_are_answered() {
                 // Issue far more concurrent calls than the mailbox holds, until one fails.
                 loop {
                     let calls = (0..400).map(|_| handle.set(&dead, format!("{caller}")));
-                    if futures_lite::future::block_on(join_all(calls)).iter().any(Result::is_err) {
+                    if block_on(join_all(calls)).iter().any(Result::is_err) {
                         return;
                     }
                 }

@@ -416,7 +416,7 @@ impl<D: Driver> EventLoop<'_, D> {
         let (state, ring) = self.driver.parts();
         let must_stay_awake = is_busy || has_mail || ring.has_work() || state.tasks.has_completed();
         let task_idle_max = state.tasks.idle_time_max();
-        state.tasks.swap_shards(&mut state.core);
+        let loan = state.tasks.lend_shards(&mut state.core);
         let wakeup = async {
             if must_stay_awake {
                 return executor::yield_now().await;
@@ -433,12 +433,12 @@ impl<D: Driver> EventLoop<'_, D> {
                 host.pause(idle_max, wakeup).await;
             }
         }
+        drop(loan);
         // Of the time away, only the steps of tasks were work.
         self.ended_at += yielded_at.elapsed();
         let (state, ring) = self.driver.parts();
         let task_time = state.recorder.stalls.task_time.take();
         state.counters.busy_nanos += u64::try_from(task_time.as_nanos()).unwrap_or(0);
-        state.tasks.swap_shards(&mut state.core);
         state.port().doorbell().mark_awake();
         ring.set_notify(false);
         self.ring_fd.reset();

@@ -1,13 +1,15 @@
 //! Starts the cores of a node, and runs each on its thread. [`shutdown`](super::shutdown) stops
 //! them.
 
+use std::cell::RefCell;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -272,9 +274,13 @@ fn run_core<D: Driver>(launch: CoreLaunch) {
     let (id, node) = (launch.id, Arc::clone(&launch.node));
     let cpu = node.config.is_pinned.then_some(launch.cpu);
     spin::set_core(true);
-    if let Some((executor, core)) = launch.build::<D>(cpu, None) {
-        log_if_panicked(id, &executor.run(core));
-    }
+    let run = || {
+        let Some((executor, core)) = launch.build::<D>(cpu, None) else { return Ok(()) };
+        // An executor that panics may leak its tasks, so it only borrows the core.
+        let mut core = Box::pin(core);
+        catch_unwind(AssertUnwindSafe(|| executor.run(&mut core))).flatten()
+    };
+    log_if_panicked(id, &catch_unwind(AssertUnwindSafe(run)).flatten());
     broadcast_stopped(id, &node);
 }
 
@@ -311,7 +317,13 @@ impl CoreLaunch {
         let run = async move {
             let (sender, outcome) = oneshot::async_channel();
             let core = Box::pin(drive_core(core, mailbox, host, services, result_sender));
-            executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
+            // This future owns the core, so that dropping it disconnects the core's clients.
+            let core = Rc::new(RefCell::new(core));
+            let borrowed = Rc::downgrade(&core);
+            let task = std::future::poll_fn(move |context| {
+                borrowed.upgrade().map_or(Poll::Pending, |it| it.borrow_mut().poll(context))
+            });
+            executor::spawn(Priority::Client, async { drop(sender.send(task.await)) });
             outcome.await.unwrap_or_else(|error| Err(Box::new(error)))
         };
         Some((executor, run))
