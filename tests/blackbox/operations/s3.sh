@@ -47,8 +47,12 @@ store=$!
 eventually rclone mkdir s3:backups
 eventually rclone touch s3:backups/probe
 
-echo "a wrong key is reported without being revealed"
+echo "an endpoint without TLS is refused, and the error names the setting"
 at=s3://backups/some/where
+if env -u AWS_ALLOW_HTTP "$gridkv" snapshots --at $at 2>refusal; then exit 1; fi
+grep AWS_ALLOW_HTTP=true refusal
+
+echo "a wrong key is reported without being revealed"
 AWS_SECRET_ACCESS_KEY=wrong-secret node 1 alone --snapshot-to $at
 eventually ready 1
 fill 1 first; take auto-1

@@ -34,6 +34,7 @@ impl S3Store {
         let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
         let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
         let builder = builder.with_config(key, timeout.to_string());
+        check_scheme(&builder)?;
         let store = builder.build().map_err(|it| describe_error(&it))?;
         let executor = Builder::new_current_thread().enable_all().build();
         let executor = Some(executor.map_err(|error| error.to_string())?);
@@ -98,6 +99,20 @@ impl Store for S3Store {
     fn delete(&self, key: &str) -> Result<(), String> {
         self.call("delete", key, self.store.delete(&self.path(key)))
     }
+}
+
+/// Rejects an endpoint without TLS unless it is allowed. Otherwise every request would fail with a
+/// message that names no setting.
+fn check_scheme(builder: &AmazonS3Builder) -> Result<(), String> {
+    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
+    let endpoint = endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+    let allowed = builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
+    if endpoint.is_some_and(|it| it.starts_with("http://")) && allowed.as_deref() == Some("false") {
+        return Err(
+            "the S3 endpoint has no TLS: use https://, or set AWS_ALLOW_HTTP=true".to_owned()
+        );
+    }
+    Ok(())
 }
 
 /// Formats an error with its cause. Of an error response, only the code is included, because the
