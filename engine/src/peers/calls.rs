@@ -20,7 +20,7 @@ use gridkv_cluster::{Instant, Token};
 use gridkv_core::error::Error;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
-use gridkv_core::scan::replicated::pending_keys;
+use gridkv_core::scan::replicated::{CallBudget, pending_keys};
 use gridkv_core::shard::Store;
 use gridkv_storage::{KeyOrder, KeyRange};
 
@@ -45,8 +45,6 @@ const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, n
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of index slots that one local scan step visits.
-const STEP_BUDGET_MAX: usize = 2_048;
 
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
@@ -348,21 +346,21 @@ async fn scan_tokens(
     handle: &Handle,
     from: Token,
     to: Token,
-    mut budget: usize,
+    budget: usize,
     pending: Vec<Vec<u8>>,
 ) -> Result<CallReply, Error> {
     let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
+    let (mut budget, started_at) = (CallBudget::new(budget), std::time::Instant::now());
     while let Some(cursor) = next
         && cursor <= to
-        && budget > 0
+        && let Some(step_budget) = budget.next_step()
         && bytes < REPLY_BYTES_MAX
     {
-        let step_budget = budget.min(STEP_BUDGET_MAX);
         let (found, resume_at) = step_local(handle, cursor, step_budget, |_| true).await?;
+        budget.on_step(found.len(), started_at.elapsed());
         bytes += found.iter().map(Vec::len).sum::<usize>();
         keys.extend(found.into_iter().filter(|key| handle.token_of(key) <= to));
         next = resume_at;
-        budget -= step_budget;
     }
     let next = next.filter(|next| *next <= to).map(|next| next.0);
     Ok(CallReply::Keys(keys, next, pending))

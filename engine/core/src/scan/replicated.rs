@@ -15,6 +15,7 @@
 //! [`ReplicatedStep::finish`].
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::model::token::hidden::is_hidden;
@@ -59,6 +60,44 @@ pub fn pending_keys<'r>(
     };
     let selected = records.filter(|(token, it)| is_in_range(*token, it.key) && !is_hidden(it.key));
     selected.map(|(_, record)| record.key.to_vec()).collect()
+}
+
+/// Divides the budget of a scan call into steps over the replica's own index.
+///
+/// A step that finds only pages and tombstones is free, because the caller would need another round
+/// trip to get past them. The limits on such steps keep the call well within its timeout.
+#[derive(Debug)]
+pub struct CallBudget {
+    /// In index slots.
+    remaining: usize,
+    free_step_count: usize,
+}
+
+impl CallBudget {
+    const STEP_SLOTS_MAX: usize = 2_048;
+    const FREE_STEP_COUNT_MAX: usize = 32;
+    const FREE_TIME_MAX: Duration = Duration::from_millis(100);
+
+    /// Creates a budget of `slot_count` index slots.
+    pub const fn new(slot_count: usize) -> Self {
+        Self { remaining: slot_count, free_step_count: 0 }
+    }
+
+    /// Returns the number of index slots for the next step, or `None` if the replica should reply.
+    pub fn next_step(&self) -> Option<usize> {
+        Some(self.remaining.min(Self::STEP_SLOTS_MAX)).filter(|it| *it > 0)
+    }
+
+    /// Records a step that has found `key_count` keys, and ended `elapsed` after the call began.
+    pub fn on_step(&mut self, key_count: usize, elapsed: Duration) {
+        let may_be_free =
+            self.free_step_count < Self::FREE_STEP_COUNT_MAX && elapsed < Self::FREE_TIME_MAX;
+        if key_count == 0 && may_be_free {
+            self.free_step_count += 1;
+        } else {
+            self.remaining = self.remaining.saturating_sub(Self::STEP_SLOTS_MAX);
+        }
+    }
 }
 
 /// The queries of one step, and the replies so far.
@@ -321,6 +360,33 @@ mod tests {
             replica_state: ReplicaState::Serving,
             has_restarted: false,
         }
+    }
+
+    /// Returns the sizes of a call's steps. `step` returns the keys and milliseconds of each.
+    fn steps(slot_count: usize, step: impl Fn(usize) -> (usize, u64)) -> Vec<usize> {
+        let (mut budget, mut sizes, mut elapsed) =
+            (CallBudget::new(slot_count), Vec::new(), Duration::ZERO);
+        while let Some(size) = budget.next_step() {
+            let (key_count, millis) = step(sizes.len());
+            elapsed += Duration::from_millis(millis);
+            budget.on_step(key_count, elapsed);
+            sizes.push(size);
+        }
+        sizes
+    }
+
+    #[test]
+    fn call_continues_to_the_first_key() {
+        assert_eq!(steps(256, |_| (1, 0)), [256]);
+        assert_eq!(steps(5_000, |_| (1, 0)), [2_048, 2_048, 904]);
+        assert_eq!(steps(256, |number| (usize::from(number == 9), 0)), [256; 10]);
+    }
+
+    #[test]
+    fn free_steps_are_bounded_by_count_and_time() {
+        assert_eq!(steps(0, |_| (0, 0)), [0; 0]);
+        assert_eq!(steps(256, |_| (0, 0)), [256; 33]);
+        assert_eq!(steps(256, |_| (0, 60)), [256; 2]);
     }
 
     #[test]
