@@ -171,6 +171,13 @@ impl Head {
         self.sorted = Box::default();
     }
 
+    /// Returns the bytes that the head has allocated, without its parts.
+    #[inline]
+    pub(super) fn buffer_bytes(&self) -> usize {
+        let index_len = if self.index.spilled() { self.index.capacity() } else { 0 };
+        self.bytes.capacity() + (index_len + self.sorted.len()) * size_of::<(Token, Version)>()
+    }
+
     /// Returns true if the head holds memory that [`Head::trim`] will eventually free.
     pub const fn is_large(&self) -> bool {
         self.bytes.capacity() > IDLE_BYTES_MAX && self.bytes.capacity() > self.receipts_start

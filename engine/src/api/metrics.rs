@@ -21,7 +21,7 @@ use crate::telemetry::process::resident_bytes;
 pub(crate) struct Totals {
     pub(crate) all: CoreMetrics,
     pub(crate) cores: Vec<CoreMetrics>,
-    /// Resident set size after startup in bytes, excluding records.
+    /// Resident set size after startup in bytes, excluding records and slot state.
     pub(crate) startup_bytes: u64,
 }
 
@@ -47,6 +47,7 @@ impl Totals {
             all.client_bytes += core.client_bytes;
             all.waiting_bytes += core.waiting_bytes;
             all.copied_bytes += core.copied_bytes;
+            all.slot_bytes += core.slot_bytes;
             all.unread_bytes += core.unread_bytes;
             all.longest.merge(&core.longest);
         }
@@ -55,12 +56,13 @@ impl Totals {
     }
 
     /// Returns the memory that the node accounts for, in bytes: the startup footprint, records,
-    /// index, store fragmentation, clients, waiting requests, and ring and WAL buffers.
+    /// index, store fragmentation, clients, waiting requests, slot state, and ring and WAL buffers.
     pub(crate) fn used_bytes(&self) -> u64 {
         let logs = self.all.log.map_or(0, |log| log.buffer_bytes);
         let clients = self.all.client_bytes + self.all.copied_bytes;
         let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
-        self.startup_bytes + stores + clients + self.receive_buffer_bytes() + logs
+        let buffers = self.receive_buffer_bytes() + logs;
+        self.startup_bytes + stores + clients + self.all.slot_bytes + buffers
     }
 
     /// Returns the memory of the buffers into which the cores' rings receive.
@@ -98,6 +100,11 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
         "retired_bytes",
         "Replaced records that caller threads may be reading.",
         store.retired_bytes,
+    );
+    gauge(
+        "slot_memory_bytes",
+        "Memory used by the consensus state of slots.",
+        totals.all.slot_bytes,
     );
     gauge("used_memory_bytes", "Memory accounted for.", totals.used_bytes());
     gauge("resident_memory_bytes", "Resident set size of the process.", resident_bytes());

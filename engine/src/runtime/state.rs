@@ -79,6 +79,8 @@ pub(crate) struct CoreMetrics {
     pub(crate) waiting_bytes: u64,
     /// The part of `waiting_bytes` that was copied on this core.
     pub(crate) copied_bytes: u64,
+    /// Bytes of the consensus state of slots.
+    pub(crate) slot_bytes: u64,
     /// Bytes of replies that clients have not read.
     pub(crate) unread_bytes: u64,
     /// The longest event loop iteration.
@@ -108,6 +110,7 @@ impl CoreState {
                 as u64,
             waiting_bytes: self.core.waiting_bytes() as u64,
             copied_bytes: self.core.copied_bytes() as u64,
+            slot_bytes: self.core.replication.as_ref().map_or(0, |it| it.slot_bytes() as u64),
             longest: self.recorder.stalls.longest(),
             ..CoreMetrics::default()
         }

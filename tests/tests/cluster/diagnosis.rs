@@ -1,7 +1,7 @@
 //! What an operator sees of a queue in a numbered database. Each check runs against a standalone
 //! node and against a cluster, because requests take different paths in them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
@@ -412,4 +412,27 @@ fn draining_member_is_shown_and_leads_nothing() {
 
     cluster.admin(leader, &["drain", "--undo"]).assert_success();
     cluster.members[other].wait_for_status("no draining member", |it| draining(it).is_empty());
+}
+
+#[test]
+#[ignore = "slow"]
+fn slot_state_is_accounted_memory() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut client = cluster.members[0].connect();
+    let stats = |client: &mut Client| -> BTreeMap<String, u64> {
+        let reply = flatten(&client.cmd("MEMORY STATS"));
+        let words: Vec<&str> = reply.split(' ').collect();
+        words.windows(2).filter_map(|it| Some((it[0].to_owned(), it[1].parse().ok()?))).collect()
+    };
+    client.cmd("INCR first");
+    let before = stats(&mut client)["cluster.slots"];
+    // Each key has its own slot, with few exceptions.
+    let replies = client.pipeline((0..2_000).map(|number| format!("INCR counter:{number}")));
+    assert!(replies.iter().all(|it| integer::<u64>(it) == 1));
+    let after = stats(&mut client);
+    assert!(after["cluster.slots"] > before + 1_800 * 300, "{before} {after:?}");
+    let parts = "startup.allocated clients.normal clients.waiting cluster.slots receive.buffers \
+                 aof.buffer dataset.fragmentation dataset.bytes";
+    assert_eq!(parts.split(' ').map(|it| after[it]).sum::<u64>(), after["total.allocated"]);
+    assert!(cluster.members[0].metric("gridkv_slot_memory_bytes") > before + 1_800 * 300);
 }

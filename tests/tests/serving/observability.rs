@@ -225,8 +225,8 @@ fn memory_stats_add_up_and_follow_the_data() {
         "keys.count 40 expires.count 1"
     );
     assert_eq!((number(&after, "keys.count"), stat(&after, "db.0")), (40, None));
-    let parts = "startup.allocated clients.normal clients.waiting receive.buffers aof.buffer \
-                 dataset.fragmentation dataset.bytes";
+    let parts = "startup.allocated clients.normal clients.waiting cluster.slots receive.buffers \
+                 aof.buffer dataset.fragmentation dataset.bytes";
     let sum: u64 = parts.split(' ').map(|name| number(&after, name)).sum();
     assert_eq!(sum, number(&after, "total.allocated"));
 

@@ -272,14 +272,8 @@ impl<R: Request> Slots<R> {
 
     /// Has every head checked against a new placement.
     pub fn watch_all_heads(&mut self, now: Now) {
-        for (slot, state) in Slot::all()
-            .map(Instance::from)
-            .chain(Slot::all().map(Instance::shared))
-            .zip(&self.table)
-        {
-            if state.is_some() {
-                self.watched.insert(slot, || now.at);
-            }
+        for instance in self.table.instances() {
+            self.watched.insert(instance, || now.at);
         }
     }
 

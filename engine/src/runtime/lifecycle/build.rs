@@ -124,6 +124,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     core.budget().long_scripts().replace(Arc::clone(&node.long_scripts));
     core.with_replication(|replication, _| {
         replication.set_trace_sample(config.cluster.trace_sample);
+        node.recovered_bytes.fetch_add(replication.slot_bytes() as u64, Ordering::Relaxed);
     });
     for shard in core.shards.iter_mut() {
         if config.max_memory.is_some() {

@@ -150,3 +150,25 @@ fn s6_earlier_promise_or_write_needs_an_election() {
         assert!(trio.count(|it| matches!(it, Message::Prepare(_))) > 0);
     }
 }
+
+#[test]
+fn memory_follows_the_states() {
+    let assert_exact = |trio: &Trio| {
+        for slots in trio.members.iter().map(|it| &it.slots) {
+            let states = slots.table.instances().map(|it| slots.get(it).unwrap().memory_bytes());
+            let pointers = 2 * Slot::all().count() * size_of::<usize>();
+            assert_eq!(slots.memory_bytes(), pointers + states.sum::<usize>());
+        }
+    };
+    assert_eq!(Trio::sharing().members[0].slots.memory_bytes(), 0);
+    let mut trio = led();
+    assert_exact(&trio);
+    // A large open batch, a failover, and the maintenance that frees the buffers.
+    let before = trio.members[1].slots.memory_bytes();
+    (0..3).for_each(|at| trio.store(at, &"v".repeat(500)));
+    trio.submit(1, Op::Append).deliver(|it| !is_commit(it));
+    assert!(trio.members[1].slots.memory_bytes() > before + 250);
+    assert_exact(&trio);
+    trio.submit_all(1, &BOTH).wait(3_000, without(0));
+    assert_exact(&trio);
+}

@@ -57,6 +57,11 @@ impl Replication {
         self.slots.head(slot)
     }
 
+    /// Returns the bytes of consensus state that the slots keep between requests, in constant time.
+    pub fn slot_bytes(&self) -> usize {
+        self.slots.memory_bytes()
+    }
+
     /// Returns the number of slots that this core leads. Takes time linear in the number of slots.
     pub fn led_slot_count(&self) -> usize {
         Slot::all().filter(|slot| self.leads(slot.first())).count()

@@ -166,6 +166,7 @@ fn info_memory(report: &mut String, _: &TaskCall, data: &InfoData) {
     field(report, "used_memory_fragmentation", totals.all.store.fragmentation_bytes);
     field(report, "used_memory_clients", totals.all.client_bytes);
     field(report, "used_memory_waiting", totals.all.copied_bytes);
+    field(report, "used_memory_slots", totals.all.slot_bytes);
     field(report, "gridkv_waiting_bytes", totals.all.waiting_bytes);
     field(report, "gridkv_unread_bytes", totals.all.unread_bytes);
     let total = total_memory_bytes();

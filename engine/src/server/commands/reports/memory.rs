@@ -32,6 +32,7 @@ pub(crate) async fn stats(call: TaskCall) -> Result {
         ("startup.allocated", totals.startup_bytes),
         ("clients.normal", all.client_bytes),
         ("clients.waiting", all.copied_bytes),
+        ("cluster.slots", all.slot_bytes),
         ("receive.buffers", totals.receive_buffer_bytes()),
         ("aof.buffer", all.log.map_or(0, |log| log.buffer_bytes)),
         ("dataset.fragmentation", all.store.fragmentation_bytes),

@@ -1,6 +1,8 @@
 //! The state of a core's slots. A slot that has never had a leader takes one pointer, and the
 //! buffers for requests in flight are shared among the active slots.
 
+mod table;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -8,6 +10,7 @@ use fastrand::Rng;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+use self::table::Table;
 use super::outbox::{Address, Outbox, Sender};
 use super::parts::{LooseParts, PartsFetch};
 use super::sharing::{CoreSharing, Sharing};
@@ -17,7 +20,6 @@ use crate::anti_entropy::Digest;
 use crate::leader::changes::ChangesWriter;
 use crate::leader::{Ballot, Head, Hint, Instance, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::archive::Packed;
-use crate::model::token::SLOT_COUNT;
 use crate::model::token::slot_set::SlotSet;
 use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
 use crate::wire::message::Leadership;
@@ -33,8 +35,7 @@ const BUFFER_COUNT_MAX: usize = 2_048;
 
 /// The slots of one core.
 pub struct Slots<R: Request> {
-    /// Indexed by [`position`]. Empty until a slot is first used.
-    pub(super) table: Vec<Option<Box<SlotState<R>>>>,
+    pub(super) table: Table<R>,
     #[expect(clippy::vec_box, reason = "the boxes move between slots")]
     pub(super) spare: Vec<Box<SlotRequests<R>>>,
     /// Slots to advance in this event, and in the next event loop iteration.
@@ -173,6 +174,14 @@ impl<R: Request> Default for SlotState<R> {
             sharing: Sharing::default(),
             work: None,
         }
+    }
+}
+
+impl<R: Request> SlotState<R> {
+    /// Returns its memory in bytes, without requests in flight and the parts of large batches.
+    #[inline]
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.head.buffer_bytes() + self.leader.as_deref().map_or(0, size_of_val)
     }
 }
 
@@ -457,7 +466,7 @@ impl<R: Request> Slots<R> {
         let mut rng = Rng::with_seed(seed);
         let origin = rng.u64(..);
         Self {
-            table: Vec::new(),
+            table: Table::new(),
             spare: Vec::new(),
             runnable: Vec::new(),
             deferred: Vec::new(),
@@ -482,7 +491,7 @@ impl<R: Request> Slots<R> {
 
     #[inline]
     pub(super) fn get(&self, instance: impl Into<Instance>) -> Option<&SlotState<R>> {
-        self.table.get(position(instance.into()))?.as_deref()
+        self.table.get(instance.into())
     }
 
     #[inline]
@@ -490,10 +499,7 @@ impl<R: Request> Slots<R> {
         &mut self,
         instance: impl Into<Instance>,
     ) -> &mut Option<Box<SlotState<R>>> {
-        if self.table.is_empty() {
-            self.table.resize_with(2 * usize::from(SLOT_COUNT), || None);
-        }
-        &mut self.table[position(instance.into())]
+        self.table.entry(instance.into())
     }
 
     /// Like [`Slots::entry`], and creates the state if there is none.
@@ -526,6 +532,12 @@ impl<R: Request> Slots<R> {
     /// Returns the number of slots that have work in flight. One in a shared group counts half.
     pub const fn active_count(&self) -> usize {
         self.active.count + self.sharing.slot_count / 2
+    }
+
+    /// Returns the bytes that the slots keep between requests, in constant time. They grow with the
+    /// number of slots that have been used, even if these no longer have keys.
+    pub fn memory_bytes(&self) -> usize {
+        self.table.memory_bytes()
     }
 
     /// Returns when [`Slots::poll_due`] has work next.
@@ -570,9 +582,4 @@ impl<R: Request> Slots<R> {
             snapshot_cut: self.snapshot_cut,
         }
     }
-}
-
-#[inline]
-fn position(Instance { slot, is_shared }: Instance) -> usize {
-    usize::from(slot.number()) + usize::from(is_shared) * usize::from(SLOT_COUNT)
 }
