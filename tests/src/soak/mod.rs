@@ -42,6 +42,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use gridkv_cluster::Slot;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use rustix::process::Signal;
 
 use self::faults::{FAULTS, Fault, Injector};
@@ -52,7 +54,7 @@ use self::samples::{DISK_NOISE_DEFAULT, DISK_NOISE_SMALL, Samples};
 use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::cluster::Endpoint;
-use crate::cluster::failover::FailoverClient;
+use crate::cluster::failover::{CallOutcome, FailoverClient};
 use crate::key_model::Consistency;
 
 const NODE_COUNT: usize = 3;
@@ -133,6 +135,9 @@ pub fn run(
     let mut queues = Queue::create_all(&monitor, &mut client, 0)?;
     if options.backlog > 0 {
         queues.extend(Queue::create_all(&monitor, &mut client, options.backlog)?);
+    }
+    if options.duration >= growth::DURATION_MIN {
+        use_all_slots(&monitor, &mut client)?;
     }
     drop(client);
     let started_at = Instant::now();
@@ -369,6 +374,28 @@ impl Soak<'_> {
         print_line(&verdict);
         Ok(())
     }
+}
+
+/// Gives every slot a leader and a batch. A node keeps state for each such slot, and the writers
+/// would need hours to reach all of them, which leak detection cannot tell from a leak.
+fn use_all_slots(monitor: &Monitor, client: &mut FailoverClient) -> Result<(), String> {
+    let (mut keys, mut number) = (BTreeMap::new(), 0);
+    while keys.len() < usize::from(SLOT_COUNT) {
+        let key = format!("shared:slot:{number}");
+        keys.insert(Slot::for_key(key.as_bytes()), key);
+        number += 1;
+    }
+    for keys in Vec::from_iter(keys.values()).chunks(64) {
+        let commands = keys.iter().flat_map(|key| [vec!["INCR", key], vec!["DEL", key]]);
+        let commands: Vec<Vec<&str>> = commands.collect();
+        monitor.wait_for("a write in each slot", || {
+            match monitor.request(client, "first writes", &commands) {
+                Ok(CallOutcome::Refused(error) | CallOutcome::Unknown(error)) => Err(error),
+                outcome => Ok(outcome.map(drop)),
+            }
+        })??;
+    }
+    Ok(())
 }
 
 /// Checks the shared counters, and that a scan returns exactly the keys that exist.

@@ -32,7 +32,7 @@ const fn counter_allowance(noise: f64) -> Option<Allowance> {
     Some(Allowance { noise, per_data_byte: 0.0 })
 }
 
-const COLUMN_COUNT: usize = 15;
+const COLUMN_COUNT: usize = 16;
 /// The columns of a sample. Those without a rule are not checked for leaks.
 type Columns = [(&'static str, Option<Allowance>); COLUMN_COUNT];
 
@@ -42,6 +42,7 @@ const fn columns(disk_noise: f64) -> Columns {
         ("data, MiB", None),
         ("resident memory, MiB", Some(MEMORY)),
         ("accounted memory, MiB", Some(MEMORY)),
+        ("slot state, MiB", Some(Allowance { noise: 2.0, per_data_byte: 0.0 })),
         // A client stays on a node until it fails, so the clients collect on the anchor.
         ("client connections", None),
         ("other sockets", counter_allowance(4.0)),
@@ -100,6 +101,7 @@ impl Samples {
             max_metric(&page, "gridkv_payload_bytes ")? / MIB,
             anchor.program().resident_bytes() as f64 / MIB,
             max_metric(&page, "gridkv_used_memory_bytes ")? / MIB,
+            max_metric(&page, "gridkv_slot_memory_bytes ")? / MIB,
             client_count,
             socket_count,
             log_count,
