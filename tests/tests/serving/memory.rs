@@ -140,6 +140,23 @@ fn transaction_reply_is_bounded() {
     }
 }
 
+/// A key that is written many times counts once, but each write has an event.
+#[test]
+fn events_of_a_script_are_bounded() {
+    for shape in SHAPES {
+        let node =
+            Node::start_with(shape, &[("request_memory", "1MiB"), ("keyspace_events", "EA")]);
+        let (mut client, mut listener) = (node.connect(), node.connect());
+        listener.cmd("SUBSCRIBE __keyevent@0__:incrby");
+        let key = "k".repeat(10_000);
+        let script = "for _ = 1, ARGV[1] do redis.pcall('INCR', KEYS[1]) end";
+        let error = flatten(&client.call(&["EVAL", script, "1", &key, "200"]));
+        assert!(error.contains("(request_memory)"), "{error:.80}");
+        client.call(&["EVAL", script, "1", &key, "20"]);
+        assert_eq!(flatten(&client.call(&["GET", &key])), "20");
+    }
+}
+
 /// Only the last value of a key counts towards the limit, in both transactions and scripts.
 #[test]
 fn rewritten_values_count_once() {

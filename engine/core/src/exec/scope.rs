@@ -140,6 +140,11 @@ impl<'s> TxnScope<'s> {
         (bytes > max_bytes).then(|| Error::RequestMemory { max_bytes }.into())
     }
 
+    /// Like [`Self::size_error`], for the replies so far and for the messages and events so far.
+    fn output_error(&self, replies: &[u8]) -> Option<Failure> {
+        self.size_error(replies.len().max(self.published.len()))
+    }
+
     pub(crate) fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
         self.permissions.is_none_or(|it| it.may_read_all_keys(args))
     }
@@ -235,7 +240,7 @@ pub(crate) fn run_request(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let start_len = out.len();
-    let refusal = scope.script_denial(command, args).or_else(|| scope.size_error(start_len));
+    let refusal = scope.script_denial(command, args).or_else(|| scope.output_error(out));
     if let Some(refusal) = refusal {
         return scope.fail(refusal, Reply::new(out, protocol));
     }
@@ -330,7 +335,7 @@ fn run_per_key(
         Reply::new(out, protocol).array(parts.len());
     }
     for part in parts {
-        if let Some(failure) = scope.size_error(out.len()) {
+        if let Some(failure) = scope.output_error(out) {
             out.truncate(start_len);
             return scope.fail(failure, Reply::new(out, protocol));
         }
