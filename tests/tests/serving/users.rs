@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use gridkv::{Config, Engine};
 use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;
-use gridkv_tests::client::{Client, ReadEnd, error_text, items, ok, simple, text};
+use gridkv_tests::client::{Client, ReadEnd, error_text, flatten, items, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::server::{ServerProcess, command, run};
 use tempfile::TempDir;
@@ -246,6 +246,35 @@ fn subscribers_follow_changes_of_their_user() {
         assert_eq!(output, b"-ERR the user of this connection was removed\r\n");
         assert_eq!(end, ReadEnd::Closed);
     }
+}
+
+#[test]
+fn new_user_must_be_allowed_the_subscriptions() {
+    let node = Node::on_two_cores();
+    let mut admin = node.connect();
+    admin.cmd_ok("ACL SETUSER narrow on nopass &other +@all -monitor");
+    admin.cmd_ok("ACL SETUSER wide on nopass &news +@all");
+    for request in ["SUBSCRIBE news", "SSUBSCRIBE news", "PSUBSCRIBE n*", "MONITOR"] {
+        for login in ["AUTH narrow x", "HELLO 3 AUTH narrow x"] {
+            let mut client = node.connect();
+            client.cmd("HELLO 3");
+            client.send_raw(format!("{request}\r\n{login}\r\n").as_bytes());
+            // A monitor may first see its own request.
+            let mut replies = std::iter::repeat_with(|| client.reply()).skip(1);
+            let reply = replies.find(|it| !flatten(it).contains("[0 ")).unwrap();
+            assert_contains(&error_text(&reply), &["NOPERM", "RESET"]);
+            assert!(!admin.cmd_text("CLIENT LIST").contains("user=narrow"), "{request}");
+        }
+    }
+
+    let mut client = node.connect();
+    client.cmd("HELLO 3");
+    client.cmd("SUBSCRIBE news");
+    client.cmd_ok("AUTH wide x");
+    admin.cmd("PUBLISH news hello");
+    assert_eq!(client.reply_text(), "message news hello");
+    client.cmd("RESET");
+    client.cmd_ok("AUTH narrow x");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Connection commands, and others that the client's own core can serve immediately.
 
+use std::sync::Arc;
+
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::acl::DEFAULT_USER;
 use gridkv_core::commands::acl::denied::Denial;
@@ -117,6 +119,13 @@ fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password:
         log.record(Denial::login(), "toplevel", named_user.as_deref(), address, state.now);
         return Err(Failure::WrongPassword);
     };
+    // Only the current user's permissions are watched, so the client may keep nothing that the new
+    // user could not have asked for.
+    if !Arc::ptr_eq(&authenticated, &client.user)
+        && let Some(reason) = state.feed.denial(client, &authenticated)
+    {
+        return Err(Failure::text(format!("{reason}: send RESET before changing the user")));
+    }
     client.user = authenticated;
     client.is_authenticated = true;
     client.wrong_password_count = 0;

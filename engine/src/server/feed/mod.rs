@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gridkv_core::account::WorkBudget;
+use gridkv_core::commands::acl::User;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::events::EventFlags;
@@ -21,7 +22,7 @@ use gridkv_net::ring::ConnectionId;
 
 use self::monitors::Inboxes;
 use super::Server;
-use super::session::{Client, ClientProfile, Phase, Session};
+use super::session::{Client, Phase, Session};
 use crate::server::state::ServerState;
 
 /// One core's subscriptions and tracking clients.
@@ -104,12 +105,19 @@ impl Feed {
         self.redirect_targets.remove(&client);
     }
 
-    /// Returns true if the client's user has permission for all of its subscriptions.
-    pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
-        let ClientProfile { id, user, .. } = &client.profile;
-        let subscriptions = &self.fanout.subscriptions;
-        user.has_all_permissions()
-            || subscriptions.all_allowed(*id, |kind, name| user.may_subscribe(kind, name))
+    /// Returns an error message if `user` may not receive all that the client has subscribed to, or
+    /// monitors.
+    pub(crate) fn denial(&self, client: &Client, user: &User) -> Option<&'static str> {
+        let is_allowed = |kind, name: &[u8]| user.may_subscribe(kind, name);
+        if user.has_all_permissions() {
+            None
+        } else if !self.fanout.subscriptions.all_allowed(client.id, is_allowed) {
+            Some("NOPERM the user has no access to a subscribed channel")
+        } else if client.is_monitor && !monitors::may_monitor(user) {
+            Some("NOPERM the user may not run MONITOR")
+        } else {
+            None
+        }
     }
 }
 

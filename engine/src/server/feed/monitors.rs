@@ -69,7 +69,7 @@ impl Feed {
 }
 
 /// Returns true if a user is permitted to run `MONITOR`.
-pub(crate) fn may_monitor(user: &User) -> bool {
+pub(super) fn may_monitor(user: &User) -> bool {
     let args: &[&[u8]] = &[b"monitor"];
     lookup(args).is_some_and(|command| user.check(command, args).is_ok())
 }

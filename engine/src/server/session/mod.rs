@@ -56,7 +56,6 @@ use self::run::IncrementalCommand;
 use crate::runtime::sockets::tls::TlsConnection;
 use crate::server::connection::input::Input;
 use crate::server::connection::return_path::SocketPath;
-use crate::server::feed::monitors::may_monitor;
 use crate::server::held_state::{Held, RunningSplit};
 use crate::server::state::{RequestSizes, ServerState};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
@@ -649,13 +648,8 @@ impl Session {
         match users.refresh(&self.client.user) {
             Some(user) => {
                 self.client.user = user;
-                if !state.feed.permits_subscriptions(&self.client) {
-                    let message = "NOPERM the user no longer has access to a channel";
-                    self.fail_connection(&Failure::text(message));
-                } else if self.client.is_monitor && !may_monitor(&self.client.user) {
-                    self.fail_connection(&Failure::text(
-                        "NOPERM the user may no longer run MONITOR",
-                    ));
+                if let Some(reason) = state.feed.denial(&self.client, &self.client.user) {
+                    self.fail_connection(&Failure::text(reason));
                 }
             }
             _ if !self.client.is_authenticated => {}
