@@ -1,7 +1,10 @@
-//! Validation of the files that options refer to.
+//! Validation of the files and the store that options refer to.
+
+use std::sync::Arc;
 
 use gridkv_storage::directory::RESTORED_USERS;
 
+use crate::backup::remote::open_store;
 use crate::config::Config;
 use crate::error::OpenError;
 use crate::runtime::data::DataDir;
@@ -17,16 +20,21 @@ impl Config {
         users.map_err(|problem| OpenError::Option { option: "acl_file", problem })
     }
 
-    /// Reads the ACL file and the certificates as an engine does at startup, without side effects.
+    /// Reads the ACL file, the certificates and the settings of the snapshot store as an engine does
+    /// at startup, without side effects.
     ///
     /// # Errors
     ///
-    /// Returns an [`OpenError`] that names the option and the problem with its file.
+    /// Returns an [`OpenError`] that names the option and the problem.
     pub fn check_files(&self) -> Result<(), OpenError> {
         self.load_users(None)?;
         if self.tls.address.is_some() || self.admin_tls {
             let option = if self.admin_tls { "admin_tls" } else { "tls_listen" };
             load_identity(&self.tls).map_err(|problem| OpenError::Option { option, problem })?;
+        }
+        if let Some(target) = &self.uploads.target {
+            open_store(target, self.uploads.timeout, Arc::default())
+                .map_err(|problem| OpenError::Option { option: "snapshot_to", problem })?;
         }
         Ok(())
     }

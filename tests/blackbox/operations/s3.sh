@@ -51,6 +51,9 @@ echo "an endpoint without TLS is refused, and the error names the setting"
 at=s3://backups/some/where
 if env -u AWS_ALLOW_HTTP "$gridkv" snapshots --at $at 2>refusal; then exit 1; fi
 grep AWS_ALLOW_HTTP=true refusal
+if AWS_ALLOW_HTTP=0 "$gridkv" config --check --snapshot-to $at 2>refusal; then exit 1; fi
+grep AWS_ALLOW_HTTP=true refusal
+"$gridkv" config --check --snapshot-to $at
 
 echo "a wrong key is reported without being revealed"
 AWS_SECRET_ACCESS_KEY=wrong-secret node 1 alone --snapshot-to $at

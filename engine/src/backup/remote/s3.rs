@@ -1,9 +1,10 @@
 //! A remote store on S3. The endpoint, region and credentials come from the `AWS_*` variables or
 //! the machine's role, so they never appear in the configuration.
 
+use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
-use futures_lite::StreamExt as _;
+use futures_lite::{FutureExt as _, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
@@ -34,7 +35,7 @@ impl S3Store {
         let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
         let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
         let builder = builder.with_config(key, timeout.to_string());
-        check_scheme(&builder)?;
+        check_endpoint(&builder)?;
         let store = builder.build().map_err(|it| describe_error(&it))?;
         let executor = Builder::new_current_thread().enable_all().build();
         let executor = Some(executor.map_err(|error| error.to_string())?);
@@ -59,7 +60,13 @@ impl S3Store {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let request = async { work.await.map_err(|error| describe_error(&error)) };
+        // A panic of the client would end the upload thread, and with it all reports of failures.
+        let request = async {
+            let result = AssertUnwindSafe(work).catch_unwind().await;
+            let result =
+                result.map_err(|_| "the S3 client has failed: check the AWS_* variables")?;
+            result.map_err(|error| describe_error(&error))
+        };
         let executor = self.executor.as_ref().expect("the store is not dropped");
         let result = executor.block_on(futures_lite::future::or(aborted, request));
         result.map_err(|reason| format!("{verb} {key}: {reason}"))
@@ -101,18 +108,21 @@ impl Store for S3Store {
     }
 }
 
-/// Rejects an endpoint without TLS unless it is allowed. Otherwise every request would fail with a
-/// message that names no setting.
-fn check_scheme(builder: &AmazonS3Builder) -> Result<(), String> {
-    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
-    let endpoint = endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
-    let allowed = builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
-    if endpoint.is_some_and(|it| it.starts_with("http://")) && allowed.as_deref() == Some("false") {
-        return Err(
-            "the S3 endpoint has no TLS: use https://, or set AWS_ALLOW_HTTP=true".to_owned()
-        );
+/// Rejects an endpoint with which every request would fail, and names the setting.
+fn check_endpoint(builder: &AmazonS3Builder) -> Result<(), &'static str> {
+    let setting = |key| builder.get_config_value(&key).map(|it| it.to_ascii_lowercase());
+    let endpoint =
+        setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
+    let Some(endpoint) = endpoint else { return Ok(()) };
+    let allows_http = setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp))
+        .is_some_and(|it| ["true", "1", "on", "yes", "y"].contains(&it.as_str()));
+    match endpoint.split_once("://") {
+        Some(("http", _)) if !allows_http => {
+            Err("the S3 endpoint has no TLS: use https://, or set AWS_ALLOW_HTTP=true")
+        }
+        Some(("http" | "https", _)) => Ok(()),
+        _ => Err("the S3 endpoint (AWS_ENDPOINT) must start with https:// or http://"),
     }
-    Ok(())
 }
 
 /// Formats an error with its cause. Of an error response, only the code is included, because the
@@ -125,4 +135,40 @@ fn describe_error(error: &object_store::Error) -> String {
     let cause = causes.last().map(ToString::to_string).filter(|it| !text.contains(it.as_str()));
     let detail = code.map(|(code, _)| code.to_owned()).or(cause).unwrap_or_default();
     redact(&format!("{head} {detail}"), &[])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn endpoint_needs_a_usable_scheme() {
+        let check = |endpoint: &str, allows_http: &str| {
+            let key = AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp);
+            let builder = AmazonS3Builder::new().with_endpoint(endpoint);
+            check_endpoint(&builder.with_config(key, allows_http))
+        };
+        assert_eq!(check_endpoint(&AmazonS3Builder::new()), Ok(()));
+        assert_eq!([check("https://s3", "false"), check("http://s3", "TRUE")], [Ok(()); 2]);
+        for (endpoint, allows_http) in [("http://s3", "false"), ("HTTP://s3", "0")] {
+            assert!(check(endpoint, allows_http).unwrap_err().contains("AWS_ALLOW_HTTP"));
+        }
+        assert!(check("ftp://s3", "true").unwrap_err().contains("AWS_ENDPOINT"));
+    }
+
+    #[test]
+    fn panic_of_a_request_is_an_error() {
+        let _ = gridkv_net::tls::crypto_provider().install_default();
+        let store = S3Store {
+            store: AmazonS3Builder::new().with_bucket_name("bucket").build().unwrap(),
+            prefix: String::new(),
+            limits: CallLimits { timeout: Duration::MAX, quit: Arc::default() },
+            executor: Builder::new_current_thread().enable_all().build().ok(),
+        };
+        let error = store.call::<()>("put", "file", async { panic!("injected") }).unwrap_err();
+        assert!(error.starts_with("put file: ") && error.contains("AWS_"), "{error}");
+        assert_eq!(store.call("get", "file", async { Ok(7) }), Ok(7));
+    }
 }

@@ -65,7 +65,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     }
     check_clock(&report, config);
     if let Err(error) = config.check_files() {
-        report.fail("cannot use the ACL file or a certificate file", error);
+        report.fail("cannot use the ACL file, a certificate or the snapshot store", error);
     }
     if report.has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
