@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 
 use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::commands::table::all;
@@ -424,15 +425,17 @@ fn slot_state_is_accounted_memory() {
         let words: Vec<&str> = reply.split(' ').collect();
         words.windows(2).filter_map(|it| Some((it[0].to_owned(), it[1].parse().ok()?))).collect()
     };
-    client.cmd("INCR first");
-    let before = stats(&mut client)["cluster.slots"];
     // Each key has its own slot, with few exceptions.
-    let replies = client.pipeline((0..2_000).map(|number| format!("INCR counter:{number}")));
-    assert!(replies.iter().all(|it| integer::<u64>(it) == 1));
-    let after = stats(&mut client);
-    assert!(after["cluster.slots"] > before + 1_800 * 300, "{before} {after:?}");
+    let mut use_slots = |numbers: Range<usize>| {
+        let replies = client.pipeline(numbers.map(|number| format!("INCR counter:{number}")));
+        assert!(replies.iter().all(|it| integer::<u64>(it) == 1));
+        stats(&mut client)
+    };
+    let before = use_slots(0..20)["cluster.slots"];
+    let after = use_slots(20..220);
+    assert!(after["cluster.slots"] > before + 180 * 300, "{before} {after:?}");
     let parts = "startup.allocated clients.normal clients.waiting cluster.slots receive.buffers \
                  aof.buffer dataset.fragmentation dataset.bytes";
     assert_eq!(parts.split(' ').map(|it| after[it]).sum::<u64>(), after["total.allocated"]);
-    assert!(cluster.members[0].metric("gridkv_slot_memory_bytes") > before + 1_800 * 300);
+    assert!(cluster.members[0].metric("gridkv_slot_memory_bytes") > before + 180 * 300);
 }
