@@ -373,10 +373,16 @@ fn cluster_scans_in_reverse() {
     let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
     let [first, second] =
         [("1", seed, None), ("2", free_address(), Some(seed))].map(|(name, address, seed)| {
-            node(&root.path().join(name), address, seed).ordered_index(true).open().unwrap()
+            // Each write needs an election, which is slow on a busy machine.
+            let builder =
+                with(node(&root.path().join(name), address, seed), "request_timeout", "30s");
+            builder.ordered_index(true).open().unwrap()
         });
     let [store, _] = serving_stores([&first, &second]);
     let keys = || (0..700).map(|it| format!("k:{it:03}").into_bytes());
     keys().for_each(|key| _ = store.enqueue_set(key, "").unwrap());
-    assert!(store.keys().unwrap().prefix("k:").rev().map(Result::unwrap).eq(keys().rev()));
+    let scanned = store.keys().unwrap().prefix("k:").rev().map(Result::unwrap);
+    let scanned: Vec<_> = scanned.map(String::from_utf8).collect();
+    assert_eq!(store.sync(), Ok(()));
+    assert_eq!(scanned, Vec::from_iter(keys().rev().map(String::from_utf8)));
 }
