@@ -45,6 +45,7 @@ def summarize():
 
 RUNS = dict(
     backups=lambda: script("backups", directory, binary, 15),
+    builds=lambda: script("builds", directory, binary, binary),
     calibrate=lambda: script("calibrate", generator, "accuracy"),
     cluster_hit_rate=lambda: script("cluster_hit_rate", binary),
     fan_out=lambda: script("fan_out", binary, "valkey-server"),
