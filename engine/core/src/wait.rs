@@ -14,12 +14,19 @@ pub(crate) struct Wait {
 
 /// Tickets from this number on come from the shard itself, not from its store.
 pub(crate) const FIRST_PAUSE_TICKET: u64 = 1 << 63;
+/// Those from this number on are for a task slot, a permit or working memory.
+pub(crate) const FIRST_CAPACITY_TICKET: u64 = 3 << 62;
 
 impl Wait {
-    /// Returns true if the call waits for the next event loop iteration. It then no longer needs the
+    /// Returns true if the call does not wait for the store. It then no longer needs the
     /// records that its earlier tickets have pinned.
     pub(crate) const fn is_pause(&self) -> bool {
         self.ticket.0 >= FIRST_PAUSE_TICKET
+    }
+
+    /// Returns true if the call waits for a task slot, a permit or working memory.
+    pub(crate) const fn is_for_capacity(&self) -> bool {
+        self.ticket.0 >= FIRST_CAPACITY_TICKET
     }
 }
 

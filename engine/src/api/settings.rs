@@ -189,7 +189,7 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
         replication.set_trace_sample(settings.cluster.trace_sample);
         replication.set_request_timeout(settings.cluster.request_timeout);
     }
-    state.core.budget().limits().set(settings.request_limits());
+    state.core.budget().limits().set(settings.request_limits_on(state.node.layout.core_count));
     state.recorder.stalls.spike_min.set(settings.latency_threshold);
     for shard in state.core.shards.iter_mut() {
         shard.set_durability(settings.durability);

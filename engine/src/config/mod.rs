@@ -24,6 +24,7 @@ use std::time::Duration;
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_core::account::RequestLimits;
+use gridkv_core::account::working_memory::WorkingLimits;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
@@ -288,12 +289,21 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the limits of one request.
+    /// Returns the limits of one request. Its working memory is that of a single core.
     pub(crate) fn request_limits(&self) -> RequestLimits {
+        self.request_limits_on(1)
+    }
+
+    /// Returns the limits of one request on a node with `core_count` cores.
+    pub(crate) fn request_limits_on(&self, core_count: usize) -> RequestLimits {
         let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let automatic = memory.clamp(256 << 20, RequestLimits::DEFAULT.bytes);
         let bytes = self.request_memory.unwrap_or(automatic);
-        RequestLimits { bytes, script_time: self.script_timeout }
+        RequestLimits {
+            bytes,
+            script_time: self.script_timeout,
+            working: WorkingLimits::new(bytes, core_count),
+        }
     }
 
     /// Records the backend's retention and applies its defaults. A cache needs a memory limit.

@@ -8,6 +8,7 @@ use std::time::Instant;
 use event_listener::Event;
 use gridkv_cluster::WallTime;
 use gridkv_core::account::LongScripts;
+use gridkv_core::account::working_memory::WorkingMemory;
 use gridkv_core::shard::Layout;
 use gridkv_core::shard::sequencer::Sequencer;
 use gridkv_net::ring::Config as RingConfig;
@@ -60,6 +61,7 @@ pub(crate) struct Node {
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) sequencer: Arc<Sequencer>,
     pub(crate) long_scripts: Arc<LongScripts>,
+    pub(crate) working_memory: Arc<WorkingMemory>,
     /// The change logs, if the change stream is enabled.
     pub(crate) change_logs: Option<ChangeLogs>,
     /// The readers of the shards. Empty without `shared_reads`.

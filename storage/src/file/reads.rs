@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
+use bytes::Bytes;
 use gridkv_cluster::Instant;
 
 use super::format::{
@@ -22,9 +23,13 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId, zeroed};
 const KEY_READ_BYTES: usize = BLOCK_BYTES;
 const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 
+/// Further reads wait while this many bytes are in flight. They would only queue at the disk, each
+/// with its buffer.
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
+
 /// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
-    bytes: Buffer,
+    bytes: Bytes,
     /// Offset of the record in `bytes`.
     start: usize,
     /// True if the entire record was read and its checksum is valid.
@@ -44,6 +49,11 @@ impl LoadedRecord {
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let bytes = self.data.is_entire.then(|| &self.data.bytes[self.data.start..])?;
         parse_record(self.segment, bytes)
+    }
+
+    /// Returns a reference to the value, which keeps the read buffer alive.
+    pub(super) fn share(&self) -> Option<Bytes> {
+        Some(self.data.bytes.slice_ref(self.record()?.mutation.value?))
     }
 
     pub(super) fn key(&self) -> Option<&[u8]> {
@@ -88,6 +98,9 @@ const WAKE_COUNT_MAX: usize = 256;
 pub(super) struct Reads {
     last_ticket: u64,
     in_flight: BTreeMap<OpId, InFlightRead>,
+    in_flight_bytes: usize,
+    /// The reads that have not been submitted. They count as readers of their files.
+    queued: VecDeque<(ReadRequest, Ticket)>,
     tickets: BTreeMap<Ticket, TicketState>,
     loaded: BTreeMap<KeyId, LoadedRecord>,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
@@ -183,6 +196,13 @@ pub(super) struct ReadRequest {
     pub(super) needs_value: bool,
 }
 
+impl ReadRequest {
+    fn len(&self) -> usize {
+        let len = record_bytes_max(self.meta.payload_bytes as usize);
+        if self.needs_value { len } else { len.min(KEY_READ_BYTES) }
+    }
+}
+
 impl<D: Disk> FileStorage<D> {
     /// Starts reading records. The ticket becomes ready when all reads have completed.
     pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
@@ -210,25 +230,30 @@ impl<D: Disk> FileStorage<D> {
         let mut bytes = Buffer::new();
         let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
-        let data = ReadBytes { bytes, start: 0, is_entire: true };
+        let data = ReadBytes { bytes: Bytes::from_owner(bytes), start: 0, is_entire: true };
         self.insert_loaded(key_id, meta.location, data, ticket);
         true
     }
 
     fn start_read(&mut self, request: ReadRequest, ticket: Ticket) {
-        let mut len = record_bytes_max(request.meta.payload_bytes as usize);
-        if !request.needs_value {
-            len = len.min(KEY_READ_BYTES);
-        }
-        let (offset, buffer) = aligned_read(request.meta.location, len);
-        let file = request.meta.location.file;
-        self.log.file_mut(file).reader_count += 1;
-        let id = self.log.disk.submit(Op::Read { file, offset, buffer });
-        self.reads.read_count += 1;
+        self.log.file_mut(request.meta.location.file).reader_count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
-        self.reads
-            .in_flight
-            .insert(id, InFlightRead { request, ticket, started_at: self.log.now() });
+        self.reads.queued.push_back((request, ticket));
+        self.submit_reads();
+    }
+
+    fn submit_reads(&mut self) {
+        while self.reads.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            && let Some((request, ticket)) = self.reads.queued.pop_front()
+        {
+            let (offset, buffer) = aligned_read(request.meta.location, request.len());
+            let file = request.meta.location.file;
+            let id = self.log.disk.submit(Op::Read { file, offset, buffer });
+            self.reads.read_count += 1;
+            self.reads.in_flight_bytes += request.len();
+            let read = InFlightRead { request, ticket, started_at: self.log.now() };
+            self.reads.in_flight.insert(id, read);
+        }
     }
 
     pub(super) fn complete_read(
@@ -238,6 +263,8 @@ impl<D: Disk> FileStorage<D> {
         buffer: Option<Buffer>,
     ) {
         let read = self.reads.in_flight.remove(&id).expect("the read is in flight");
+        self.reads.in_flight_bytes -= read.request.len();
+        self.submit_reads();
         let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket, .. } = read;
         self.log.file_mut(meta.location.file).reader_count -= 1;
         let current = self.index.find(key_id);
@@ -258,7 +285,7 @@ impl<D: Disk> FileStorage<D> {
             let start = offset_in_block(meta.location);
             match self.verify(key_id, &meta, &bytes[start..], needs_value) {
                 Verdict::Valid { is_entire } => {
-                    let data = ReadBytes { bytes, start, is_entire };
+                    let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire };
                     self.insert_loaded(key_id, meta.location, data, ticket);
                 }
                 Verdict::Truncated => {
@@ -385,7 +412,7 @@ impl<D: Disk> FileStorage<D> {
             self.reads.tickets.remove(&ticket);
             return Err(error);
         }
-        let data = ReadBytes { bytes, start, is_entire: true };
+        let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire: true };
         self.insert_loaded(key_id, meta.location, data, ticket);
         Ok(ticket)
     }

@@ -222,7 +222,12 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
-        self.cache.share(token, key)
+        self.cache.share(token, key).or_else(|| {
+            // The image of a dirty record is outdated.
+            let (key_id, meta) = self.locate(token, key);
+            let meta = meta.filter(|_| self.dirty.get(token, key).is_none())?;
+            self.reads.loaded(key_id, meta.location)?.share()
+        })
     }
 
     fn offer(&mut self, buffer: Option<Bytes>) {

@@ -1,6 +1,9 @@
 //! Per-core byte accounting: memory held for pending requests and clients, and the work budget of
 //! one event loop iteration.
 
+mod resource;
+pub mod working_memory;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,6 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+pub(crate) use self::resource::Resource;
+use self::working_memory::{MemoryUse, WorkingLimits, WorkingMemory};
 use crate::clock::Clock;
 use crate::error::Error;
 
@@ -63,11 +68,17 @@ pub struct RequestLimits {
     pub bytes: usize,
     /// The CPU time of a script.
     pub script_time: Duration,
+    /// The memory that it shares with other requests. A lack of that only makes it wait.
+    pub working: WorkingLimits,
 }
 
 impl RequestLimits {
     /// The limits of a node without a memory limit.
-    pub const DEFAULT: Self = Self { bytes: 1 << 30, script_time: Duration::from_secs(5) };
+    pub const DEFAULT: Self = Self {
+        bytes: 1 << 30,
+        script_time: Duration::from_secs(5),
+        working: WorkingLimits::new(1 << 30, 1),
+    };
     /// The lower bound of [`RequestLimits::value_bytes_max`].
     pub const VALUE_BYTES_MIN: usize = 16 << 20;
 
@@ -87,6 +98,8 @@ pub(crate) struct Quota {
 impl Quota {
     /// The amount charged for an element in addition to its length.
     const ELEMENT_BYTES: u64 = 32;
+    /// Less than this is not worth charging to the working memory.
+    const UNMETERED_BYTES: u64 = 16 << 10;
 
     pub(crate) const fn new(max_bytes: usize) -> Self {
         Self { used_bytes: 0, max_bytes }
@@ -95,7 +108,10 @@ impl Quota {
     /// Charges for one element of `len` bytes. The first is accepted regardless of its length.
     #[inline]
     pub(crate) fn charge_len(&mut self, len: usize) -> Result<(), Error> {
-        self.charge_count(1).map(|()| self.used_bytes += len as u64)
+        self.charge_count(1)?;
+        self.used_bytes += len as u64;
+        self.meter();
+        Ok(())
     }
 
     /// Charges for `count` empty elements.
@@ -104,9 +120,17 @@ impl Quota {
         let Self { used_bytes, max_bytes } = self;
         *used_bytes = used_bytes.saturating_add(count.saturating_mul(Self::ELEMENT_BYTES));
         if *used_bytes <= *max_bytes as u64 {
+            self.meter();
             Ok(())
         } else {
             Err(Error::RequestMemory { max_bytes: *max_bytes })
+        }
+    }
+
+    #[inline]
+    fn meter(&self) {
+        if self.used_bytes > Self::UNMETERED_BYTES {
+            working_memory::charge(MemoryUse::Scratch, self.used_bytes as usize);
         }
     }
 }
@@ -118,8 +142,17 @@ impl Quota {
 pub struct WorkBudget {
     spent: Account,
     clock: Rc<dyn Clock>,
-    limits: Rc<Cell<RequestLimits>>,
-    long_scripts: Rc<RefCell<Arc<LongScripts>>>,
+    shared: Rc<CoreShared>,
+}
+
+/// The state that all budgets of a core share.
+#[derive(Debug)]
+struct CoreShared {
+    limits: Cell<RequestLimits>,
+    long_scripts: RefCell<Arc<LongScripts>>,
+    working_memory: RefCell<Arc<WorkingMemory>>,
+    ended_task_count: Cell<u64>,
+    task_step_count: Cell<u64>,
 }
 
 impl WorkBudget {
@@ -130,8 +163,14 @@ impl WorkBudget {
 
     /// Creates a counter at zero. `clock` measures long-running work.
     pub fn new(clock: Rc<dyn Clock>) -> Self {
-        let limits = Rc::new(Cell::new(RequestLimits::DEFAULT));
-        Self { spent: Account::default(), clock, limits, long_scripts: Rc::default() }
+        let shared = CoreShared {
+            limits: Cell::new(RequestLimits::DEFAULT),
+            long_scripts: RefCell::default(),
+            working_memory: RefCell::default(),
+            ended_task_count: Cell::new(0),
+            task_step_count: Cell::new(0),
+        };
+        Self { spent: Account::default(), clock, shared: Rc::new(shared) }
     }
 
     /// Returns a counter at zero with the same clock and limits.
@@ -141,12 +180,32 @@ impl WorkBudget {
 
     /// Returns the registry of the node's long scripts.
     pub fn long_scripts(&self) -> &RefCell<Arc<LongScripts>> {
-        &self.long_scripts
+        &self.shared.long_scripts
+    }
+
+    /// Returns the working memory of the node. The driver sets it before the first request.
+    pub fn working_memory(&self) -> &RefCell<Arc<WorkingMemory>> {
+        &self.shared.working_memory
+    }
+
+    /// Records that a task has released its slot and its permit.
+    pub(crate) fn on_task_ended(&self) {
+        self.shared.ended_task_count.update(|count| count + 1);
+    }
+
+    /// Returns a number that increases whenever a task slot, a permit or memory is released.
+    pub(crate) fn release_count(&self) -> u64 {
+        self.shared.ended_task_count.get() + self.working_memory().borrow().release_count()
+    }
+
+    /// Returns the counter of the steps that the tasks of this core have run.
+    pub(crate) fn task_step_count(&self) -> &Cell<u64> {
+        &self.shared.task_step_count
     }
 
     /// Returns the limits of one request. Clones share them.
     pub fn limits(&self) -> &Cell<RequestLimits> {
-        &self.limits
+        &self.shared.limits
     }
 
     /// Returns the clock that measures long-running work.

@@ -27,6 +27,7 @@ use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 use super::large_write::Division;
 use super::task::{Step, Task};
 use crate::account::WorkBudget;
+use crate::account::working_memory::{Grant, OnShortage};
 use crate::error::{Error, Result, try_map_all};
 use crate::reply_to::PartOutcome;
 use crate::root::Id;
@@ -73,6 +74,7 @@ type Answer = (PartOutcome, Vec<u8>);
 
 struct Execution {
     task: Task<Answer>,
+    grant: Grant,
     output: Option<Result<Output<Answer>>>,
     /// The records that were read, except for current pages, with their versions if they had values.
     reads: Vec<(Read, Option<Version>)>,
@@ -225,7 +227,9 @@ impl Suspended {
         let view = shards.by_token(token);
         let execution = match &mut self.execution {
             Some(execution) => execution,
-            None if !Task::<()>::can_start(view) => return Err(view.store().pause()),
+            None if !Task::<()>::can_start(view, &Grant::default()) => {
+                return Err(view.store().wait_for_capacity());
+            }
             None => match work.detach() {
                 Some(work) => self.execution.insert(Execution::new(view, work)?),
                 None => return Ok(work.run_inline(shards, out)),
@@ -278,6 +282,7 @@ impl Execution {
         let (now, flushed_at) = (view.now(), view.flushed_at());
         Ok(Self {
             task,
+            grant: Grant::default(),
             output: None,
             reads: Vec::new(),
             fetch_start: 0,
@@ -335,9 +340,10 @@ impl Execution {
                 return Err(view.store().pause());
             }
             has_run = true;
-            match self.task.step(view) {
+            match self.task.step(view, &mut self.grant) {
                 Step::Waiting => {}
                 Step::Paused => return Err(view.store().pause()),
+                Step::Starved => return Err(view.store().wait_for_capacity()),
                 Step::Done(output) => self.output = Some(output),
             }
         }
@@ -361,7 +367,16 @@ impl Execution {
         let mut waiting = Vec::new();
         while let Some(read) = wanted.pop() {
             let is_local = view.range().contains(read.token);
-            let found = if is_local { read.copy(view) } else { Err(Error::WrongShard) };
+            let found = if is_local {
+                read.copy(view, &mut self.grant, OnShortage::Wait)
+            } else {
+                Some(Err(Error::WrongShard))
+            };
+            let Some(found) = found else {
+                view.store().wait_for_capacity();
+                waiting.push(read);
+                break;
+            };
             if matches!(found, Err(Error::Busy)) {
                 waiting.push(read);
             } else {

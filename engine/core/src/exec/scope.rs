@@ -7,6 +7,7 @@ use gridkv_cluster::{Slot, Token};
 
 use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
 use crate::account::WorkBudget;
+use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
@@ -134,10 +135,14 @@ impl<'s> TxnScope<'s> {
     }
 
     /// Returns an error if this many bytes of replies or messages exceed the memory budget. A short
-    /// request can name a large value many times.
+    /// request can name a large value many times. Otherwise, a task waits until it has that memory.
     pub(super) fn size_error(&self, bytes: usize) -> Option<Failure> {
         let max_bytes = self.view.request_bytes_max();
-        (bytes > max_bytes).then(|| Error::RequestMemory { max_bytes }.into())
+        if bytes > max_bytes {
+            return Some(Error::RequestMemory { max_bytes }.into());
+        }
+        working_memory::charge(MemoryUse::Replies, bytes);
+        None
     }
 
     /// Like [`Self::size_error`], for the replies so far and for the messages and events so far.

@@ -15,26 +15,24 @@
 //!
 //! - A task has no effect before its driver commits it, so it can be dropped at any time.
 //! - All expiries are evaluated against the time at which the task started.
-//! - A task that holds a permit waits for no lock, so every task eventually gets one.
+//! - A task acquires its slot, its permit and its memory in the [order of resources](Resource).
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::account::{ChargeGuard, WorkBudget};
+use crate::account::working_memory::{Grant, OnShortage};
+use crate::account::{Resource, WorkBudget};
 use crate::coroutine::Coroutine;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::Write;
 use crate::shard::View;
+use crate::shard::view::TaskPool;
 use crate::shard::view::suspension::{Isolation, Output, STEP_WORK};
 use crate::shard::view::task_reads::{Exchange, Found, Link, Read, copy_bytes};
 
 /// The least work that is charged between two pauses of a task.
 const PAUSE_WORK: usize = 2 << 10;
-/// Limits the tasks of a shard, each of which has a stack and possibly an interpreter.
-const TASK_COUNT_MAX: usize = 256;
-/// Limits those that have used more than a time slice, because their memory may be large.
-const LONG_COUNT_MAX: usize = 4;
 const SPARE_COUNT_MAX: usize = 32;
 
 /// The reason why a step of a task has ended.
@@ -43,6 +41,8 @@ pub(crate) enum Step<T> {
     Waiting,
     /// It continues in the next event loop iteration.
     Paused,
+    /// It lacks a permit or memory. See [`Store::wait_for_capacity`](crate::shard::Store::wait_for_capacity).
+    Starved,
     /// It has returned. It fails as a whole if it has exceeded its memory budget.
     Done(Result<Output<T>>),
 }
@@ -57,23 +57,26 @@ pub(crate) struct Task<T> {
     work: usize,
     /// The number of times that it may still pause within its current time slice.
     pauses_left: usize,
-    count: Option<Rc<()>>,
+    _slot: Option<Rc<()>>,
     permit: Option<Rc<()>>,
-    write_bytes: ChargeGuard,
+    budget: WorkBudget,
 }
 
 impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.link.is_cancelled.set(true);
+        self.budget.on_task_ended();
     }
 }
 
 impl<T: 'static> Task<T> {
-    /// Returns true if another task may start on `shard`.
-    pub(crate) fn can_start(view: &View) -> bool {
-        // A task can write much in its first step, before it needs a permit.
-        Rc::strong_count(&view.tasks.task_count) <= TASK_COUNT_MAX
-            && view.tasks.write_bytes.bytes() <= view.request_bytes_max()
+    /// Returns true if the request with this `grant` may start a task on the shard of `view`.
+    pub(crate) fn can_start(view: &View, grant: &Grant) -> bool {
+        if grant.has_priority() {
+            return true;
+        }
+        grant.assert_may_wait_for(Resource::TaskSlot);
+        Rc::strong_count(&view.tasks.task_count) <= view.tasks.limits.task_count
     }
 
     /// Prepares to run `work`, at the time of `shard`. Fails if no stack can be allocated.
@@ -94,9 +97,9 @@ impl<T: 'static> Task<T> {
             recorded: RefCell::default(),
             work: 0,
             pauses_left: 0,
-            count: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
+            _slot: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
             permit: (!is_counted).then(Rc::default),
-            write_bytes: view.tasks.write_bytes.charge(0),
+            budget: view.budget().clone(),
         })
     }
 
@@ -110,21 +113,24 @@ impl<T: 'static> Task<T> {
         self.exchange().found.push((read, found));
     }
 
-    /// Makes the task wait for a permit before its next step, because it is going to copy much.
-    pub(crate) fn expect_long(&mut self) {
-        self.work = self.work.max(STEP_WORK);
-    }
-
     /// Runs the task until it needs something, or its time slice or the core's budget is spent.
     /// Its earlier requests must have been served.
-    pub(crate) fn step(&mut self, view: &mut View) -> Step<T> {
-        let (long_count, step_work) = (&view.tasks.long_count, &view.slice.step_work);
-        if self.work >= STEP_WORK && self.permit.is_none() {
-            if Rc::strong_count(long_count) > LONG_COUNT_MAX {
-                return Step::Paused;
+    pub(crate) fn step(&mut self, view: &mut View, grant: &mut Grant) -> Step<T> {
+        if !grant.cover(0, OnShortage::Wait, view.budget()) {
+            return Step::Starved;
+        }
+        grant.stop_waiting();
+        let TaskPool { limits, long_count, .. } = &view.tasks;
+        if self.work >= limits.permit_work && self.permit.is_none() {
+            if Rc::strong_count(long_count) > limits.permit_count && !grant.has_priority() {
+                grant.assert_may_wait_for(Resource::Permit);
+                gridkv_cluster::probe!(true, "a task waits for a permit");
+                return Step::Starved;
             }
             self.permit = Some(Rc::clone(long_count));
         }
+        self.budget.task_step_count().update(|count| count + 1);
+        let step_work = view.slice.step_work;
         if self.pauses_left == 0 {
             self.pauses_left = step_work.div_ceil(PAUSE_WORK);
         }
@@ -132,9 +138,9 @@ impl<T: 'static> Task<T> {
         // Reading this clock is a system call, which a short task does without.
         let cpu_started_at = self.permit.as_ref().map(|_| clock.cpu_time());
         let started_at = clock.monotonic();
-        let slice = WorkBudget::PER_ITERATION.saturating_sub(view.budget().spent()).min(*step_work);
+        let slice = WorkBudget::PER_ITERATION.saturating_sub(view.budget().spent()).min(step_work);
         view.changed_keys().writes.swap(&self.recorded);
-        let step = self.run_until(view, started_at + Duration::from_nanos(slice as u64));
+        let step = self.run_until(view, grant, started_at + Duration::from_nanos(slice as u64));
         view.changed_keys().writes.swap(&self.recorded);
         let elapsed = clock.monotonic().saturating_sub(started_at);
         view.budget().add_time(elapsed);
@@ -144,15 +150,12 @@ impl<T: 'static> Task<T> {
             None => elapsed.min(Duration::from_nanos(STEP_WORK as u64)),
         };
         self.link.cpu_time.update(|total| total + cpu_time);
-        if self.count.is_some() {
-            self.write_bytes.resize(self.link.write_bytes.get());
-        }
         step
     }
 
-    fn run_until(&mut self, view: &mut View, ends_at: Duration) -> Step<T> {
+    fn run_until(&mut self, view: &mut View, grant: &mut Grant, ends_at: Duration) -> Step<T> {
         loop {
-            if let Some((output, spare)) = self.coroutine.resume() {
+            if let Some((output, spare)) = grant.meter(|| self.coroutine.resume()) {
                 view.tasks.spare.truncate(SPARE_COUNT_MAX - 1);
                 view.tasks.spare.push(spare);
                 return Step::Done(output);
@@ -162,6 +165,9 @@ impl<T: 'static> Task<T> {
             let exchange = self.exchange();
             if !exchange.wanted.is_empty() || exchange.query.is_some() {
                 return Step::Waiting;
+            }
+            if !grant.cover(0, OnShortage::Wait, view.budget()) {
+                return Step::Starved;
             }
             if self.pauses_left == 0 || view.budget().clock().monotonic() >= ends_at {
                 return Step::Paused;

@@ -231,6 +231,9 @@ impl Core {
         if must_wait && let Some((core, id)) = execution.back_off(self.id, &self.shards) {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
+        if must_wait {
+            execution.assert_may_wait_at(self.id);
+        }
         let id = self.branches.next_id();
         execution.participant(self.id).branch = Some(id);
         let waiter = if execution.is_exclusive { Waiter::AllKeys(id) } else { Waiter::Keys(id) };
@@ -449,7 +452,7 @@ impl Core {
             if let Some(Query { token, frozen_through: Some(last), .. }) = query {
                 self.locks.freeze(*token, *last);
             }
-            if execution.stops_time {
+            if execution.stops_time && execution.has_run() {
                 self.locks.freeze(Token::MIN, Token::MAX);
                 self.shards.stop_time();
             }

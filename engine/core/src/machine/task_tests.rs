@@ -8,6 +8,8 @@ use gridkv_storage::disk::SimulatedDisk;
 use super::recovery_tests::{after_crash, disks, pair_on};
 use super::tests::{NOW, Pair};
 use crate::account::RequestLimits;
+use crate::account::working_memory::WorkingLimits;
+use crate::shard::view::TaskLimits;
 
 fn probe_count(name: &str) -> u64 {
     gridkv_cluster::probe::take().into_iter().find(|it| it.0 == name).map_or(0, |it| it.1)
@@ -110,22 +112,35 @@ fn stepped_transaction_is_atomic_across_a_crash() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn tasks_wait_while_others_hold_much_memory() {
+    for source in ["redis.call('setrange',KEYS[1],99999,'v')", "local\ts=string.rep('v',99999)"] {
+        let mut pair = Pair::new(None);
+        let working = WorkingLimits { allowance_bytes: 20_000, pool_bytes: 0 };
+        pair.cores[0].budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
+        // The key on the other core keeps each script from completing in one step.
+        let script = format!("EVAL {source}redis.call('get','{{a}}'..KEYS[1]) 1");
+        (0..5).for_each(|it| pair.exec(&[&format!("{script} {{b}}{it}")]));
+        pair.run_until_idle();
+        assert_eq!(probe_count("a request waits for memory"), 4, "{source}");
+        assert_eq!(pair.replies, ["*1 $-1"; 5]);
+    }
+}
+
+#[test]
+fn exclusive_transaction_passes_the_tasks_it_stops() {
     let mut pair = Pair::new(None);
+    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0 };
     for core in &mut pair.cores {
-        core.budget().limits().set(RequestLimits { bytes: 8 << 20, ..RequestLimits::DEFAULT });
+        core.budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
+        for view in core.shards.views() {
+            view.set_step_work(1);
+            view.set_task_limits(TaskLimits { task_count: 2, permit_count: 1, permit_work: 0 });
+        }
     }
-    let script = "EVAL for\ti=1,6\tdo\tredis.call('setrange',KEYS[1]..i,999999,'v')end 1";
-    (0..20).for_each(|it| pair.exec(&[&format!("{script} {{b}}{it}:")]));
-    let mut bytes_max = 0;
-    for id in 0..400 {
-        pair.run_iteration(id % 2);
-        let views = pair.cores.iter_mut().flat_map(|it| it.shards.views());
-        bytes_max = bytes_max.max(views.map(|it| it.tasks.write_bytes.bytes()).sum());
-    }
-    assert!((1..=48 << 20).contains(&bytes_max), "{bytes_max}");
-    assert_eq!(pair.replies, ["*1 $-1"; 20]);
+    pair.exec(&["EVAL return\t#redis.call('keys','*') 0"]);
+    pair.send(&format!("RPUSH a{}", format!(" {}", "v".repeat(3_000)).repeat(100)));
+    pair.run_until_idle();
+    assert_eq!(pair.replies, ["*1 :0", ":100"]);
 }
 
 /// The keys expire in the order of their numbers, faster than the script reads them.

@@ -1,13 +1,15 @@
 //! The state of a shard's write-ahead log.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use gridkv_cluster::{Instant, Timestamp};
 use gridkv_storage::changes::ChangeLog;
 use gridkv_storage::{Durability, LogPosition, ReadError, Ticket};
 
 use super::{Shard, Store};
-use crate::wait::{FIRST_PAUSE_TICKET, HoldState};
+use crate::account::WorkBudget;
+use crate::wait::{FIRST_CAPACITY_TICKET, FIRST_PAUSE_TICKET, HoldState};
 
 use crate::error::Result;
 
@@ -21,7 +23,7 @@ impl Shard {
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
         self.replica.store_mut().tick(now);
-        self.pauses.tick();
+        self.pauses.tick(now, &self.budget);
         if self.has_log {
             self.markers.needs_tick = false;
             self.watch_disk(now);
@@ -40,7 +42,7 @@ impl Shard {
             .store()
             .next_tick_at()
             .into_iter()
-            .chain(self.pauses.next_tick_at())
+            .chain(self.pauses.next_tick_at(&self.budget))
             .chain(self.markers.next_tick_at())
             .min()
     }
@@ -172,13 +174,23 @@ impl Store {
     }
 }
 
-/// The tickets of calls that continue in the next event loop iteration.
+/// While calls wait for capacity, a core checks this often whether another has released any.
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// They are retried this often in any case, so that a leader keeps reporting them as in progress.
+const CAPACITY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The tickets of calls that continue in the next event loop iteration, or wait for capacity.
 #[derive(Default)]
 pub(super) struct Pauses {
     issued_count: u64,
     /// Those before `ready_count` are from an earlier iteration.
     tickets: VecDeque<Ticket>,
     ready_count: usize,
+    capacity_tickets: Vec<Ticket>,
+    /// [`WorkBudget::release_count`] when the first of those was issued, and the time of their retry.
+    release_count: u64,
+    retry_at: Instant,
+    ticked_at: Instant,
 }
 
 impl Pauses {
@@ -188,8 +200,29 @@ impl Pauses {
         Ticket(FIRST_PAUSE_TICKET + self.issued_count)
     }
 
+    pub(super) fn issue_capacity_ticket(&mut self, budget: &WorkBudget) -> Ticket {
+        if self.capacity_tickets.is_empty() {
+            self.release_count = budget.release_count();
+            self.retry_at = self.ticked_at + CAPACITY_RETRY_INTERVAL;
+        }
+        self.issued_count += 1;
+        let ticket = Ticket(FIRST_CAPACITY_TICKET + self.issued_count);
+        self.capacity_tickets.push(ticket);
+        ticket
+    }
+
+    fn has_new_capacity(&self, budget: &WorkBudget) -> bool {
+        !self.capacity_tickets.is_empty() && self.release_count != budget.release_count()
+    }
+
     #[inline]
-    fn tick(&mut self) {
+    fn tick(&mut self, now: Instant, budget: &WorkBudget) {
+        self.ticked_at = now;
+        if !self.capacity_tickets.is_empty()
+            && (now >= self.retry_at || self.has_new_capacity(budget))
+        {
+            self.tickets.extend(self.capacity_tickets.drain(..));
+        }
         self.ready_count = self.tickets.len();
     }
 
@@ -198,7 +231,10 @@ impl Pauses {
         self.tickets.pop_front()
     }
 
-    fn next_tick_at(&self) -> Option<Instant> {
-        (!self.tickets.is_empty()).then_some(Instant::ZERO)
+    fn next_tick_at(&self, budget: &WorkBudget) -> Option<Instant> {
+        if !self.tickets.is_empty() || self.has_new_capacity(budget) {
+            return Some(Instant::ZERO);
+        }
+        (!self.capacity_tickets.is_empty()).then(|| self.ticked_at + CAPACITY_POLL_INTERVAL)
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct Dependencies {
     pub(super) tickets: Vec<Ticket>,
     /// True if the call waits for the next event loop iteration.
     pub(super) is_paused: bool,
+    /// True if the call waits for a task slot, a permit or working memory.
+    needs_capacity: bool,
     /// True if the call must be repeated as a task.
     pub(crate) needs_task: bool,
     /// True if any other field is set. Every request checks this.
@@ -96,6 +98,13 @@ impl Store {
     /// Makes the call wait for the next event loop iteration.
     pub(crate) const fn pause(&mut self) -> Error {
         self.missing.need_pause()
+    }
+
+    /// Makes the call wait until a task slot, a permit or working memory may have been released.
+    pub(crate) const fn wait_for_capacity(&mut self) -> Error {
+        self.missing.needs_capacity = true;
+        self.missing.is_waiting = true;
+        Error::Busy
     }
 
     /// Prepares to read a record: holds the reply until the record is durable and, for a call that
@@ -188,9 +197,12 @@ impl Store {
         }
         // The call has not returned any data either.
         self.hold = None;
-        let Dependencies { records, mut tickets, is_paused, .. } =
+        let Dependencies { records, mut tickets, is_paused, needs_capacity, .. } =
             std::mem::take(&mut self.missing);
         tickets.extend(is_paused.then(|| self.shard.pauses.issue_ticket()));
+        if needs_capacity {
+            tickets.push(self.shard.pauses.issue_capacity_ticket(&self.shard.budget));
+        }
         let mut seen = BTreeSet::new();
         let mut keys: Vec<(Token, &[u8])> =
             records.iter().map(|(token, key)| (*token, &key[..])).collect();

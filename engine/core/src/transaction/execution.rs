@@ -25,6 +25,8 @@ use smallvec::SmallVec;
 
 use super::commit::{Commit, PREFETCH_COUNT};
 use super::locks::BranchId;
+use crate::account::Resource;
+use crate::account::working_memory::{Grant, OnShortage};
 use crate::error::Error;
 use crate::exec::attempt::Work;
 use crate::exec::job::{Access, Job};
@@ -142,7 +144,7 @@ pub(crate) struct Execution {
     /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
     pub(crate) query: Option<Query>,
-    /// The core of its task, once it has one.
+    /// The core of its task, once it has the locks of its declared keys.
     task_core: Option<usize>,
     /// The undeclared keys that the task has used, and the tokens of all its keys from then on.
     found_keys: Vec<Read>,
@@ -153,8 +155,10 @@ pub(crate) struct Execution {
     used_shards: ShardIds,
     /// The memory of the copies that the task has not received yet.
     found_bytes: usize,
-    /// True if some declared keys were only locked, because their copies would be large.
-    is_large: bool,
+    /// Covers the copies, the task, and afterwards the writes and the replies.
+    grant: Grant,
+    /// True if some declared keys were only locked. The task then requests their copies.
+    defers_copies: bool,
     /// The latest time at which a declared key was copied. All expiries are evaluated against it.
     now: WallTime,
     /// The first time after `now` at which a copied record expires.
@@ -187,7 +191,8 @@ impl Execution {
             unlocked: Vec::new(),
             used_shards: ShardIds::new(),
             found_bytes: 0,
-            is_large: false,
+            grant: Grant::default(),
+            defers_copies: false,
             now: WallTime::EPOCH,
             next_expiry: WallTime::MAX,
             copied_at: WallTime::EPOCH,
@@ -228,6 +233,8 @@ impl Execution {
         let mut new = Self::new(self.id, self.transactions, shards);
         (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
         new.stops_time = self.stops_time;
+        // Its keys are copied once time has stopped.
+        new.defers_copies = self.stops_time;
         new.make_exclusive(self.reachable);
         new
     }
@@ -264,7 +271,15 @@ impl Execution {
         participant
     }
 
-    /// Returns true if its task has started.
+    /// Panics unless the transaction may wait for the locks of `core`.
+    pub(crate) fn assert_may_wait_at(&self, core: usize) {
+        assert!(!self.has_run(), "a running transaction waits for no lock");
+        self.grant.assert_may_wait_for(Resource::Lock);
+        let mut later = self.participants.iter().filter(|it| it.core >= core);
+        assert!(later.all(|it| it.branch.is_none()), "locks are awaited in the order of cores");
+    }
+
+    /// Returns true if it has all the locks that it may wait for.
     pub(crate) const fn has_run(&self) -> bool {
         self.task_core.is_some()
     }
@@ -327,6 +342,9 @@ impl Execution {
     /// Copies the wanted records of this core, and answers a query for it. Records on disk are
     /// requested together. After [`Error::Busy`], call it again.
     pub(crate) fn serve(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
+        if self.stops_time {
+            self.copied_at = shards.iter().map(Shard::now).fold(self.copied_at, WallTime::max);
+        }
         let mut wanted = std::mem::take(&mut self.participant(core).wanted);
         let copied = self.copy_records(core, &mut wanted, shards);
         self.participant(core).wanted = wanted;
@@ -345,6 +363,7 @@ impl Execution {
         wanted: &mut VecDeque<Read>,
         shards: &mut Shards,
     ) -> Result<(), Failure> {
+        let on_shortage = if self.has_run() { OnShortage::Wait } else { OnShortage::Skip };
         let mut waiting_count = 0;
         for index in 0..wanted.len() {
             if index % PREFETCH_COUNT == 0 {
@@ -352,14 +371,26 @@ impl Execution {
                 let tokens = next.filter(|it| it.usage != Usage::Overwrite).map(|it| it.token);
                 shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
             }
-            // A task copies the rest, once it has a permit.
-            self.is_large |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
-            let Some(read) = wanted.pop_front().filter(|_| !self.is_large) else { break };
+            // A task copies the rest, because only a task may wait for memory.
+            self.defers_copies |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
+            let Some(read) = wanted.pop_front().filter(|_| !self.defers_copies) else { break };
             let shard = shards.by_token(read.token);
             if !is_hidden(&read.key) {
                 self.copied_at = self.copied_at.max(shard.now());
             }
-            match if read.usage == Usage::Overwrite { Ok(None) } else { read.copy(shard) } {
+            let found = match read.usage {
+                Usage::Overwrite => Some(Ok(None)),
+                _ => read.copy(shard, &mut self.grant, on_shortage),
+            };
+            let Some(found) = found else {
+                match on_shortage {
+                    OnShortage::Wait => _ = shard.store().wait_for_capacity(),
+                    OnShortage::Skip => self.defers_copies = true,
+                }
+                wanted.push_front(read);
+                break;
+            };
+            match found {
                 Err(Error::Busy) => {
                     wanted.push_back(read);
                     waiting_count += 1;
@@ -385,7 +416,7 @@ impl Execution {
                 break;
             }
         }
-        if self.is_large {
+        if self.defers_copies {
             wanted.clear();
         }
         if wanted.is_empty() { Ok(()) } else { Err(Error::Busy.into()) }
@@ -402,9 +433,17 @@ impl Execution {
             return Ok(Next::Commit);
         }
         let token = shards.first_token().expect("a transaction runs on a core with a shard");
+        if self.task_core.replace(shards.core_of(token)).is_none() && self.is_exclusive {
+            self.grant.exempt();
+            if self.stops_time {
+                // Only now may it stop the writes of its cores, which takes another visit to each.
+                self.participants.iter_mut().for_each(|it| it.is_served = false);
+                return Ok(Next::Visits);
+            }
+        }
         let task = match slot {
             Some(task) => task,
-            None => slot.insert(self.start_task(shards.core_of(token), shards.by_token(token))?),
+            None => slot.insert(self.start_task(shards.by_token(token))?),
         };
         for (read, mut found) in self.participants.iter_mut().flat_map(|it| it.found.drain(..)) {
             if let Ok(record) = &mut found {
@@ -420,25 +459,26 @@ impl Execution {
             self.stops_time = true;
             return Ok(Next::Restart);
         }
-        match task.step(shards.by_token(token)) {
+        match task.step(shards.by_token(token), &mut self.grant) {
             Step::Paused => Err(shards.store(token).pause().into()),
+            Step::Starved => Err(shards.store(token).wait_for_capacity().into()),
             Step::Waiting => self.request(task, shards),
             Step::Done(output) => self.finish(output?, shards).map(|()| Next::Commit),
         }
     }
 
-    fn start_task(&mut self, core: usize, shard: &mut View) -> Result<TransactionTask, Error> {
-        if !TransactionTask::can_start(shard) {
-            return Err(shard.store().pause());
+    fn start_task(&mut self, shard: &mut View) -> Result<TransactionTask, Error> {
+        if !TransactionTask::can_start(shard, &self.grant) {
+            return Err(shard.store().wait_for_capacity());
         }
         self.now = self.copied_at.max(shard.now());
-        let (transactions, is_large) =
-            (self.transactions.clone(), std::mem::take(&mut self.is_large));
+        let (transactions, defers_copies) =
+            (self.transactions.clone(), std::mem::take(&mut self.defers_copies));
         let reach = if self.reachable.is_empty() { Reach::None } else { Reach::Node };
         let closure = self.job.as_mut().and_then(|job| job.detach());
         let run = move |view: &mut View| {
             // Merged requests read ahead one by one, because only the first is certain to run.
-            if is_large && !transactions.iter().any(|it| it.is_merged()) {
+            if defers_copies && !transactions.iter().any(|it| it.is_merged()) {
                 view.read_ahead_keys(reads(&transactions))?;
             }
             let Some(closure) = closure else {
@@ -451,12 +491,7 @@ impl Execution {
         shard.store().shard.set_now(self.now);
         let task = Task::new(shard, Isolation::Locks, run);
         shard.store().shard.set_now(saved_now);
-        let mut task = task?;
-        if is_large {
-            task.expect_long();
-        }
-        self.task_core = Some(core);
-        Ok(task)
+        task
     }
 
     /// Plans the visits that a waiting task needs.

@@ -120,7 +120,8 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         clock: Rc::new(SystemClock),
         replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
-    core.budget().limits().set(config.request_limits());
+    core.budget().limits().set(config.request_limits_on(node.layout.core_count));
+    core.budget().working_memory().replace(Arc::clone(&node.working_memory));
     core.budget().long_scripts().replace(Arc::clone(&node.long_scripts));
     core.with_replication(|replication, _| {
         replication.set_trace_sample(config.cluster.trace_sample);

@@ -182,6 +182,7 @@ impl CoreThreads {
             start_time,
             run_id: run_id(),
             long_scripts: Arc::default(),
+            working_memory: Arc::default(),
             sequencer: Arc::default(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             shared_readers: vec![OnceLock::new(); reader_count],

@@ -17,6 +17,7 @@ use gridkv_storage::Record;
 use smallvec::SmallVec;
 
 use super::SlotRequest;
+use crate::account::working_memory::Grant;
 use crate::commands::table::lookup;
 use crate::error::{Error, Result};
 use crate::exec::attempt::Work;
@@ -28,9 +29,9 @@ use crate::replication::request::ReplicatedRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::shard::view::suspension::Isolation;
-use crate::shard::view::task_reads::{Read, Usage};
+use crate::shard::view::task_reads::{OwnedRecord, Read, Usage};
 use crate::shard::view::write_set::WriteSet;
-use crate::shard::{Shards, Versioned, View};
+use crate::shard::{Shards, View};
 
 /// The error for a result that does not fit its command.
 const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };
@@ -52,7 +53,7 @@ impl RemoteTask {
     fn supply(&mut self, view: &View, records: Records<'_>) {
         for record in records.iter() {
             Mutation::new(record.key, None, record.version).pack(&mut self.reads);
-            let found = Record::from_mutation(&record).map(Versioned::from);
+            let found = Record::from_mutation(&record).map(OwnedRecord::from);
             self.task.supply(Read::new(view.key(record.key), Usage::Access), Ok(found));
         }
     }
@@ -229,14 +230,17 @@ impl SlotRequest {
             if !std::mem::take(&mut remote.is_paused) {
                 remote.supply(view, records);
             }
-            match remote.task.step(view) {
+            // It waits for another node, whose tasks may be waiting for the memory of this one.
+            let mut grant = Grant::default();
+            grant.exempt();
+            match remote.task.step(view, &mut grant) {
                 Step::Done(output) => {
                     let made = output.iter().flat_map(|it| &it.writes);
                     pack_all(&mut writes, made.map(|it| it.mutation(Version::MAX)));
                     self.local_result = output.err().map(|error| Err(Box::new(error)));
                     reads = remote.reads;
                 }
-                Step::Waiting | Step::Paused => {
+                Step::Waiting | Step::Paused | Step::Starved => {
                     let (wanted, query) = {
                         let mut exchange = remote.task.exchange();
                         (std::mem::take(&mut exchange.wanted), exchange.query.take())

@@ -34,7 +34,7 @@ pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
 use self::suspension::{Copies, STEP_WORK, TimeSlice};
 use self::write_set::WriteSet;
 use super::{Key, Role, Shard, ShardOptions, Store};
-use crate::account::{Account, WorkBudget};
+use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::wait::Completed;
@@ -71,14 +71,30 @@ enum KeyScope {
     Node,
 }
 
+/// Limits the tasks of one shard. Both counts are at least 1.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskLimits {
+    /// The number of tasks, each of which has a stack and possibly an interpreter.
+    pub task_count: usize,
+    /// The number of tasks that may run for longer than a time slice. They delay all the others.
+    pub permit_count: usize,
+    /// The work after which a task needs a permit, in the units of the work budget.
+    pub permit_work: usize,
+}
+
+impl Default for TaskLimits {
+    fn default() -> Self {
+        Self { task_count: 256, permit_count: 4, permit_work: STEP_WORK }
+    }
+}
+
 /// The resources of the tasks that run on a shard.
 #[derive(Default)]
 pub(crate) struct TaskPool {
+    pub(crate) limits: TaskLimits,
     /// Each task holds a reference to the first. A long one also holds the second, its *permit*.
     pub(crate) task_count: Rc<()>,
     pub(crate) long_count: Rc<()>,
-    /// The bytes of their large write sets.
-    pub(crate) write_bytes: Account,
     #[expect(clippy::vec_box, reason = "the boxes move into coroutines")]
     pub(crate) spare: Vec<Box<View>>,
 }

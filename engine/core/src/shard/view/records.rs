@@ -13,6 +13,7 @@ use super::task_reads::Usage;
 use super::{Overlay, Source, View};
 use crate::KEY_BYTES_MAX;
 use crate::account::WorkBudget;
+use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
@@ -186,6 +187,7 @@ impl View {
                 return Ok(());
             }
         }
+        working_memory::charge(MemoryUse::Scratch, len);
         self.with_scratch(|view, value| {
             let current = view.peek(key)?;
             let expires_at = current.and_then(|record| record.expires_at);

@@ -8,7 +8,7 @@ use gridkv_cluster::{HybridClock, NodeId, ShardRange, Slot, Timestamp, Token, Wa
 
 use super::task_reads::{Link, Read, TaskReads, Usage};
 use super::write_set::KeyWrite;
-use super::{Source, View};
+use super::{Source, TaskLimits, View};
 use crate::coroutine;
 use crate::error::{Error, Result};
 use crate::shard::{DRIFT_MAX, Key, Store};
@@ -158,6 +158,12 @@ impl View {
     #[doc(hidden)]
     pub fn set_step_work(&mut self, work: usize) {
         (self.slice.step_work, self.slice.freeing_work) = (work.max(1), work / 2);
+    }
+
+    /// Replaces the default limits. Tests lower them, so that a few small requests reach them.
+    #[doc(hidden)]
+    pub const fn set_task_limits(&mut self, limits: TaskLimits) {
+        self.tasks.limits = limits;
     }
 
     /// Ends an inline attempt, which must be repeated as a task.

@@ -7,12 +7,15 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gridkv_cluster::Token;
+use bytes::Bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
+use gridkv_storage::backend::SHARED_VALUE_BYTES_MIN;
 use rustc_hash::FxHashMap;
 
-use super::{Versioned, View};
+use super::View;
+use crate::account::working_memory::{self, Grant, OnShortage};
 use crate::coroutine;
 use crate::error::{Error, Result};
 use crate::root::PageKey;
@@ -45,7 +48,21 @@ pub(crate) struct Read {
 }
 
 /// The result of a [`Read`]. The value is empty unless it was requested.
-pub(crate) type Found = Result<Option<Versioned>>;
+pub(crate) type Found = Result<Option<OwnedRecord>>;
+
+/// A record that does not borrow from its store. A long value is shared with the store if possible.
+pub(crate) struct OwnedRecord {
+    value: Bytes,
+    value_type: ValueType,
+    pub(crate) version: Version,
+    pub(crate) expires_at: Option<WallTime>,
+}
+
+impl From<Record<'_>> for OwnedRecord {
+    fn from(Record { value, value_type, version, expires_at }: Record<'_>) -> Self {
+        Self { value: Bytes::copy_from_slice(value), value_type, version, expires_at }
+    }
+}
 
 impl Read {
     pub(crate) fn new(key: Key<'_>, usage: Usage) -> Self {
@@ -56,20 +73,68 @@ impl Read {
         Key { bytes: &self.key, token: self.token }
     }
 
-    /// Copies the record from its shard. A value that is not needed is not loaded.
-    pub(crate) fn copy(&self, view: &mut View) -> Found {
+    /// Copies the record from its shard, and charges `grant` for it. A value that is not needed is not
+    /// loaded. Returns `None` if the request lacks the memory.
+    pub(crate) fn copy(
+        &self,
+        view: &mut View,
+        grant: &mut Grant,
+        on_shortage: OnShortage,
+    ) -> Option<Found> {
+        let overhead_bytes = COPY_OVERHEAD_BYTES + self.key.len();
+        let needs_value = self.usage <= Usage::Value;
+        // Loading a value is wasted if it cannot be kept. Pages are small.
+        let stored_bytes = match view.shard() {
+            Some(shard) if needs_value && shard.has_log && !is_hidden(&self.key) => {
+                shard.replica.store().bytes_on_disk(self.token, &self.key)
+            }
+            _ => 0,
+        };
+        if !grant.cover(overhead_bytes + stored_bytes, on_shortage, view.budget()) {
+            return None;
+        }
+        let found = if needs_value { self.copy_if_short(view) } else { self.copy_version(view) };
+        let (mut record, len) = match found {
+            Ok(Some((record, len))) => (Some(record), len),
+            Ok(None) => (None, 0),
+            Err(error) => return Some(Err(error)),
+        };
+        if !grant.cover(overhead_bytes + len, on_shortage, view.budget()) {
+            return None;
+        }
+        grant.add_copy(overhead_bytes + len);
+        if let Some(record) = record.as_mut().filter(|it| it.value.len() < len) {
+            // A value of an old format is stored with a prefix, and is therefore longer.
+            let Some(value) = view.share(self.key()).filter(|it| it.len() == len) else {
+                return Some(view.peek(self.key()).map(|it| it.map(OwnedRecord::from)));
+            };
+            record.value = value;
+        }
+        Some(Ok(record))
+    }
+
+    /// Returns the record and the length of its value. A long value is omitted.
+    fn copy_if_short(&self, view: &mut View) -> Result<Option<(OwnedRecord, usize)>> {
+        let record = match self.usage {
+            Usage::Access => view.read_any(self.key())?,
+            _ => view.peek(self.key())?,
+        };
+        Ok(record.map(|record| {
+            let len = record.value.len();
+            let value = if len < SHARED_VALUE_BYTES_MIN { record.value } else { &[] };
+            (Record { value, ..record }.into(), len)
+        }))
+    }
+
+    /// Like [`Read::copy_if_short`], as if the value were empty.
+    fn copy_version(&self, view: &mut View) -> Result<Option<(OwnedRecord, usize)>> {
         if self.usage == Usage::Touch {
             view.touch(self.key())?;
         }
-        Ok(match self.usage {
-            Usage::Access => view.read_any(self.key())?.map(Versioned::from),
-            Usage::Value => view.peek(self.key())?.map(Versioned::from),
-            Usage::Touch | Usage::Version | Usage::Overwrite => {
-                let version = view.version_of(self.key())?;
-                version
-                    .map(|it| Versioned::new(Vec::new(), it, view.store().known_expiry(self.key())))
-            }
-        })
+        let Some(version) = view.version_of(self.key())? else { return Ok(None) };
+        let expires_at = view.store().known_expiry(self.key());
+        let record = Record { value: &[], value_type: ValueType::String, version, expires_at };
+        Ok(Some((record.into(), 0)))
     }
 }
 
@@ -107,8 +172,6 @@ pub(crate) struct Link {
     pub(crate) exchange: RefCell<Exchange>,
     /// The work that the task has charged with its last pause.
     pub(crate) work: Cell<usize>,
-    /// The size of its write set, once that is large.
-    pub(crate) write_bytes: Cell<usize>,
     /// The CPU time of the completed steps.
     pub(crate) cpu_time: Cell<Duration>,
     /// True if the result is no longer wanted. All further reads fail.
@@ -149,13 +212,21 @@ pub(crate) struct TaskReads {
     /// The memory of the copies of keys.
     pub(crate) key_bytes: usize,
     generation_bytes: usize,
+    older_generation_bytes: usize,
     /// If set, collects the reads that have no copy. They fail with [`Error::Busy`].
     deferred: Option<Vec<Read>>,
 }
 
 impl TaskReads {
     pub(crate) fn new(link: Rc<Link>) -> Self {
-        Self { link, copies: Default::default(), key_bytes: 0, generation_bytes: 0, deferred: None }
+        Self {
+            link,
+            copies: Default::default(),
+            key_bytes: 0,
+            generation_bytes: 0,
+            older_generation_bytes: 0,
+            deferred: None,
+        }
     }
 
     fn find(&self, key: &[u8], usage: Usage) -> Option<&Found> {
@@ -184,7 +255,7 @@ impl TaskReads {
         // A cancelled task gets no copy.
         let found = self.find(key.bytes, usage).ok_or(Error::Closed)?;
         let copy = found.as_ref().map_err(Error::clone)?.as_ref();
-        Ok(copy.map(|&Versioned { ref value, value_type, version, expires_at }| Record {
+        Ok(copy.map(|&OwnedRecord { ref value, value_type, version, expires_at }| Record {
             value,
             value_type,
             version,
@@ -216,7 +287,8 @@ impl TaskReads {
         if self.generation_bytes >= GENERATION_BYTES {
             self.copies.swap(1, 2);
             self.copies[1].clear();
-            self.generation_bytes = 0;
+            working_memory::release_copies(self.older_generation_bytes);
+            self.older_generation_bytes = std::mem::take(&mut self.generation_bytes);
         }
         sort_reads(&mut reads);
         self.link.exchange.borrow_mut().wanted = reads;

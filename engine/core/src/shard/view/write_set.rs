@@ -20,6 +20,7 @@ use smallvec::SmallVec;
 
 use super::{Overlay, View};
 use crate::account::Quota;
+use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
 use crate::shard::{Key, Role};
@@ -321,6 +322,7 @@ impl WriteSet {
         if self.bytes + growth > bytes_max {
             return false;
         }
+        working_memory::charge(MemoryUse::Writes, self.bytes + growth);
         self.bytes += growth;
         value.resize(len.max(old_len), 0);
         if must_save {
@@ -353,6 +355,7 @@ impl WriteSet {
         if bytes > self.bytes {
             check(bytes).inspect_err(|error| self.error = Some(error.clone()))?;
         }
+        working_memory::charge(MemoryUse::Writes, bytes + size_of_val(&self.entries[..]));
         self.bytes = bytes;
         let write = Entry {
             token,
@@ -436,7 +439,6 @@ impl View {
 
         let check = |bytes| self.check_transaction_bytes(bytes);
         let staged = writes.write(token, mutation, self.role, check);
-        self.task_link().into_iter().for_each(|it| it.write_bytes.set(writes.bytes));
         self.resume_write_set(writes);
         staged
     }
@@ -460,7 +462,6 @@ impl View {
         if let Some(record) = writes.read(key).filter(|_| is_edited) {
             self.changed_keys.on_write(&record.mutation(key.bytes));
             self.batch.has_written |= is_in_batch;
-            self.task_link().into_iter().for_each(|it| it.write_bytes.set(writes.bytes));
         }
         self.resume_write_set(writes);
         is_edited

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mlua::{Error, Result};
 
 use super::server::HOST;
+use crate::account::working_memory::{self, MemoryUse};
 use crate::account::{LongScript, WorkBudget};
 use crate::coroutine;
 use crate::resp::Protocol;
@@ -57,6 +58,23 @@ pub(super) struct Context {
     pub(super) random_state: Cell<Option<u64>>,
     /// The number of scripts started so far.
     pub(super) run_count: Cell<u64>,
+}
+
+fn pause_script() {
+    // The next script must not find this one's host.
+    if HOST.is_set() {
+        HOST.with(|_| coroutine::pause());
+    } else {
+        coroutine::pause();
+    }
+}
+
+/// Like [`working_memory::charge`], within a script.
+#[inline]
+pub(super) fn charge(purpose: MemoryUse, bytes: usize) {
+    if !working_memory::try_charge(purpose, bytes) {
+        pause_script();
+    }
 }
 
 impl Context {
@@ -119,6 +137,10 @@ impl Context {
         self.abort(SUSPENDED)
     }
 
+    pub(super) fn is_task(&self) -> bool {
+        self.pace.borrow().task.is_some()
+    }
+
     pub(super) fn is_suspended(&self) -> bool {
         self.limit_error() == Some(SUSPENDED)
     }
@@ -154,6 +176,10 @@ impl Context {
     pub(super) fn charge_output(&self, len: usize) -> Result<()> {
         let remaining = self.output_bytes_left.get().checked_sub(len);
         self.output_bytes_left.set(remaining.ok_or_else(|| self.abort(MEMORY_EXCEEDED))?);
+        charge(
+            MemoryUse::Replies,
+            self.memory_bytes_max().saturating_sub(self.output_bytes_left.get()),
+        );
         Ok(())
     }
 
@@ -184,12 +210,7 @@ impl Context {
         if self.pace.borrow().task.is_none() {
             return if is_due { Err(self.suspend()) } else { Ok(()) };
         }
-        // The next script must not find this one's host.
-        if HOST.is_set() {
-            HOST.with(|_| coroutine::pause());
-        } else {
-            coroutine::pause();
-        }
+        pause_script();
         self.pause_at.set(self.pace.borrow().budget.clock().coarse() + Duration::from_nanos(1));
         self.check_cpu_time()
     }
@@ -222,6 +243,10 @@ impl Context {
 
     /// Like [`Context::check`], for a function that is about to use a result buffer of `len` bytes.
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
-        if len > self.memory_bytes_max() { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
+        if len > self.memory_bytes_max() {
+            return Err(self.abort(MEMORY_EXCEEDED));
+        }
+        charge(MemoryUse::Scratch, len);
+        self.check()
     }
 }

@@ -60,13 +60,20 @@ impl Runner {
         mut on_result: impl FnMut(&mut Stack) -> Result<()>,
     ) -> Result<Option<Value>> {
         let mut outcome = None;
-        let mut body = |stack: &mut Stack| {
+        let mut run = |stack: &mut Stack| {
             stack.set_read_only(GLOBALS, false);
             let pushed = set_arguments(stack, context, lists);
             stack.set_read_only(GLOBALS, true);
             if pushed.is_err() || stack.call(ERROR_HANDLER) {
                 outcome = Some(pushed.and_then(|()| on_result(stack)));
                 stack.truncate(0);
+            }
+        };
+        let mut body = |stack: &mut Stack| {
+            if context.is_task() {
+                stack.metered(&mut run);
+            } else {
+                run(stack);
             }
         };
         let args = (&self.globals, &self.error_handler, script);

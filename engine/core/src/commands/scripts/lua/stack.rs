@@ -13,11 +13,13 @@
 //! destructors of Rust frames. In the other direction, a panic unwinds through the interpreter, which
 //! must then be dropped.
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_int, c_void};
 
 use mlua::{Function, Lua, Result, ffi};
 
+use super::context::charge;
 use super::native::error_message;
+use crate::account::working_memory::MemoryUse;
 
 /// A position in a frame, from 1. The arguments of a function come first.
 pub(super) type Position = c_int;
@@ -84,7 +86,47 @@ unsafe extern "C-unwind" fn call_native(state: *mut ffi::lua_State) -> c_int {
     }
 }
 
+/// Luau calls this after it has allocated a block, and before it fills the block.
+unsafe extern "C-unwind" fn on_allocate(
+    state: *mut ffi::lua_State,
+    _block: *mut c_void,
+    _old_bytes: usize,
+    _new_bytes: usize,
+    _category: u8,
+    _type: c_int,
+    _tag: c_int,
+) {
+    // SAFETY: Luau passes a valid state, and these calls only read fields. Nothing else uses the
+    // interpreter while its script is paused, so it may stay in the middle of an operation.
+    let (bytes, initial_bytes) = unsafe {
+        (ffi::lua_totalbytes(state, -1), ffi::lua_getthreaddata(ffi::lua_mainthread(state)).addr())
+    };
+    charge(MemoryUse::Lua, bytes.saturating_sub(initial_bytes));
+}
+
 impl Stack {
+    /// Runs `work`, and charges the growth of the heap to the working memory of the running task.
+    pub(super) fn metered(&mut self, work: impl FnOnce(&mut Self)) {
+        struct Guard(*mut ffi::lua_State);
+        impl Drop for Guard {
+            fn drop(&mut self) {
+                // SAFETY: The state outlives its running native function.
+                unsafe {
+                    (*ffi::lua_callbacks(self.0)).onallocate = None;
+                    ffi::lua_setthreaddata(ffi::lua_mainthread(self.0), std::ptr::null_mut());
+                }
+            }
+        }
+        // SAFETY: The state is valid. Only `on_allocate` reads the data of the main thread, as a number.
+        unsafe {
+            let bytes = std::ptr::without_provenance_mut(ffi::lua_totalbytes(self.state, -1));
+            ffi::lua_setthreaddata(ffi::lua_mainthread(self.state), bytes);
+            (*ffi::lua_callbacks(self.state)).onallocate = Some(on_allocate);
+        }
+        let _guard = Guard(self.state);
+        work(self);
+    }
+
     /// Returns the position of the last value.
     pub(super) const fn top(&self) -> Position {
         self.len

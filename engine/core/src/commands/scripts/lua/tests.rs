@@ -29,7 +29,11 @@ fn shard(step: Duration) -> Shards {
     let options = ShardOptions::new(token_key(), 16 << 20);
     let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
     let budget = WorkBudget::new(clock);
-    budget.limits().set(RequestLimits { bytes: 32 << 20, script_time: Duration::from_millis(50) });
+    budget.limits().set(RequestLimits {
+        bytes: 32 << 20,
+        script_time: Duration::from_millis(50),
+        ..RequestLimits::DEFAULT
+    });
     Shards::new(Layout { shard_count: 1, core_count: 1 }, 0, vec![Box::new(store)], options, budget)
 }
 
@@ -225,7 +229,11 @@ fn lack_of_memory_always_names_the_budget() {
     let mut shard = shard(Duration::ZERO);
     let script = "local t = {} while true do t[#t + 1] = string.format('%s', #t) end";
     for bytes in (16..64).map(|it| it << 16) {
-        shard.budget().limits().set(RequestLimits { bytes, script_time: Duration::from_secs(1) });
+        shard.budget().limits().set(RequestLimits {
+            bytes,
+            script_time: Duration::from_secs(1),
+            ..RequestLimits::DEFAULT
+        });
         let expected =
             format!("-OOM the request needs more than {bytes} bytes of memory (request_memory)|");
         assert_eq!(eval(&mut shard, script, 0), expected);
