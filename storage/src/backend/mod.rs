@@ -26,6 +26,7 @@ mod observer;
 mod options;
 mod record;
 mod recovery_point;
+mod reservation;
 mod reserve;
 pub mod shared;
 mod stats;
@@ -50,6 +51,7 @@ pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::recovery_point::{Marker, RecoveryPoint, Revocable, ShardMarkers};
+pub use self::reservation::{Reservation, Reservations};
 pub use self::reserve::Reserve;
 use self::shared::{ReadGate, SharedTable};
 pub use self::stats::{LogStats, Stats};
@@ -197,13 +199,35 @@ pub trait Records {
         self.admit(mutations, now)
     }
 
-    /// Like [`Records::admit`], for a transaction over several shards that all have admitted. It
-    /// should not fail halfway, so at least [`RESERVED_HEAD_BYTES_MAX`] are admitted like a deletion.
+    /// Like [`Records::admit`], or like [`Records::admit_consumer`] if `is_consumer` is set, for a batch
+    /// that is applied after other writes. The store sets its disk space aside until the result is
+    /// dropped. Other writes may have to wait for that.
     ///
     /// # Errors
     ///
     /// The same as [`Records::admit`].
-    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+    fn reserve(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        is_consumer: bool,
+        now: WallTime,
+    ) -> Result<Reservation, Error> {
+        if is_consumer {
+            self.admit_consumer(mutations, now)?;
+        } else {
+            self.admit(mutations, now)?;
+        }
+        Ok(Reservation::default())
+    }
+
+    /// Admits a batch that has a [reservation](Records::reserve), with new versions. Other shards may
+    /// have applied their parts of the transaction, so it must neither be rejected for lack of space nor
+    /// wait for another reservation. The default suits only a store that cannot be full.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] or [`Error::LogFailed`]. The store is unchanged.
+    fn admit_reserved(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         self.admit(mutations, now)
     }
 
@@ -324,8 +348,8 @@ pub trait Log {
     /// call. The store must keep what they replace, and [`Log::pending_position`] must report them.
     fn set_revocable(&mut self, _revocable: Option<Revocable>) {}
 
-    /// Gives each key that was written at one of these timestamps the value that it had before, under
-    /// a new version. Blocks. It is called after opening the store, and again if that was interrupted.
+    /// Gives each key that was written at one of these timestamps the value that it had before, even
+    /// on a full disk. Blocks. It is called after opening the store, and again if that was interrupted.
     ///
     /// # Errors
     ///
@@ -645,7 +669,7 @@ pub mod parts {
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
         LogPosition, LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable,
-        Reporting, Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace,
+        Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace,
         ambassador_impl_Log, ambassador_impl_Records, ambassador_impl_Replicable,
     };
     // Keeps the trait methods in scope even if the importer shadows the trait names.

@@ -1,7 +1,7 @@
 //! Decides what claim a write has on the last disk space and memory.
 
 use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 
 use super::dirty::Dirty;
@@ -69,12 +69,28 @@ impl<D: Disk> FileStorage<D> {
         now: WallTime,
         priority: Priority,
     ) -> Result<(), Error> {
-        let (mut bytes, mut added, mut replaced, mut new_keys) = (0, 0, 0, Vec::new());
+        let priority = self.prepare_batch(mutations, now, priority)?;
+        let bytes = self.batch_bytes(mutations)?;
+        self.make_room(bytes);
+        self.with_space(priority, |log, priority| log.admit(bytes, priority))
+    }
+
+    /// Frees the memory for a batch. Returns `priority`, or that of a deletion if it removes data.
+    pub(super) fn prepare_batch(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+        priority: Priority,
+    ) -> Result<Priority, Error> {
+        let (mut added, mut replaced, mut new_keys) = (0, 0, Vec::new());
         let (mut has_value, mut has_string) = (false, false);
         for (token, mutation) in mutations {
             check_size(mutation)?;
+            // A marker is needed by a transaction that deletes too.
+            if is_lane(mutation.key) {
+                continue;
+            }
             let (key_id, old) = self.locate(*token, mutation.key);
-            bytes += record_bytes(payload_bytes(mutation));
             added += payload_bytes(mutation);
             replaced += old.map_or(0, |old| self.current_bytes(*token, &old));
             if mutation.value.is_some() {
@@ -83,9 +99,13 @@ impl<D: Disk> FileStorage<D> {
                 new_keys.extend(old.is_none().then_some(key_id));
             }
         }
-        self.reserve_memory(&new_keys, 0, now)?;
-        let too_large = Error::TooLarge { key_bytes: 0, value_bytes: bytes };
-        let bytes = self.log.batch_bytes(bytes, mutations.len()).ok_or(too_large)?;
+        let limit = self.memory_bytes_max;
+        if priority == Priority::Consumer {
+            self.memory_bytes_max = limit.map(Reserve::limit);
+        }
+        let reserved = self.reserve_memory(&new_keys, 0, now);
+        self.memory_bytes_max = limit;
+        reserved?;
         let shrinks = match priority {
             Priority::Client => added < replaced && !has_string,
             _ => added <= replaced,
@@ -93,15 +113,20 @@ impl<D: Disk> FileStorage<D> {
         // The sweep of a collection must get past pages that are already gone.
         let frees_nothing =
             !has_value && replaced == 0 && !mutations.iter().any(|(_, it)| is_hidden(it.key));
-        let priority = if frees_nothing && self.tombstones == Tombstones::Keep {
+        Ok(if frees_nothing && self.tombstones == Tombstones::Keep {
             Priority::Repair
         } else if !has_value || shrinks {
             Priority::Deletion
         } else {
             priority
-        };
-        self.make_room(bytes);
-        self.with_space(priority, |log, priority| log.admit(bytes, priority))
+        })
+    }
+
+    /// Returns the space that an atomic batch needs in the WAL.
+    pub(super) fn batch_bytes(&self, mutations: &[(Token, Mutation<'_>)]) -> Result<usize, Error> {
+        let bytes = mutations.iter().map(|(_, it)| record_bytes(payload_bytes(it))).sum();
+        let too_large = Error::TooLarge { key_bytes: 0, value_bytes: bytes };
+        self.log.batch_bytes(bytes, mutations.len()).ok_or(too_large)
     }
 
     /// Runs an operation that needs space in the WAL, and converts its error for the caller.

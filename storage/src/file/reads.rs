@@ -108,6 +108,8 @@ pub(super) struct Reads {
     space_waiters: VecDeque<Ticket>,
     /// Tickets waiting for an oversized segment. They are kept apart, because a retry is expensive.
     oversized_waiters: Vec<Ticket>,
+    /// Tickets of reserved writes, which wait only for the end of the open batch.
+    batch_waiters: Vec<Ticket>,
     pub(super) read_count: u64,
     pub(super) error_count: u64,
 }
@@ -150,6 +152,16 @@ impl Reads {
 
     pub(super) fn wake_oversized_waiters(&mut self) {
         self.ready.extend(self.oversized_waiters.drain(..).map(|ticket| (ticket, Ok(()))));
+    }
+
+    pub(super) fn wait_for_batch(&mut self) -> Ticket {
+        let ticket = self.new_ticket();
+        self.batch_waiters.push(ticket);
+        ticket
+    }
+
+    pub(super) fn wake_batch_waiters(&mut self) {
+        self.ready.extend(self.batch_waiters.drain(..).map(|ticket| (ticket, Ok(()))));
     }
 
     /// Withdraws a ticket that nothing is going to wait for.

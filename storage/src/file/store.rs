@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
 use super::dirty::Dirty;
 use super::format::record_bytes;
 use super::index::{KeyId, RecordMeta};
-use super::log::{FileState, Priority, Wal};
+use super::log::{FileState, Priority, Wal, reservation_bytes};
 use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
@@ -21,8 +20,8 @@ use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer, Patch,
-    RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Reporting, Reserve, Revocable, Stats,
-    Step, Ticket, Tombstones, apply_admitted,
+    ReadError, Record, Records, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket,
+    Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
@@ -186,22 +185,37 @@ impl<D: Disk> Records for FileStorage<D> {
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
     ) -> Result<(), Error> {
-        let limit = self.memory_bytes_max;
-        self.memory_bytes_max = limit.map(Reserve::limit);
-        let admitted = self.admit_as(mutations, now, Priority::Consumer);
-        self.memory_bytes_max = limit;
-        admitted
+        self.admit_as(mutations, now, Priority::Consumer)
     }
 
-    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        let bytes: usize = mutations.iter().map(|(_, it)| record_bytes(payload_bytes(it))).sum();
-        match self.admit(mutations, now) {
-            Err(Error::DiskFull) if bytes > RESERVED_HEAD_BYTES_MAX => {
-                self.admit_as(mutations, now, Priority::Repair)
-            }
-            Err(Error::DiskFull) => self.admit_as(mutations, now, Priority::Deletion),
-            admitted => admitted,
+    fn reserve(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        is_consumer: bool,
+        now: WallTime,
+    ) -> Result<Reservation, Error> {
+        let priority = if is_consumer { Priority::Consumer } else { Priority::Client };
+        let priority = self.prepare_batch(mutations, now, priority)?;
+        let bytes = reservation_bytes(self.batch_bytes(mutations)?);
+        self.make_room(bytes);
+        self.with_space(priority, |log, priority| log.reserve(bytes, priority))
+    }
+
+    fn admit_reserved(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        _: WallTime,
+    ) -> Result<(), Error> {
+        if self.log.has_failed() {
+            return Err(Error::LogFailed);
         }
+        if self.log.is_batch_open() {
+            return Err(Error::Busy(self.reads.wait_for_batch()));
+        }
+        let bytes = self.batch_bytes(mutations)?;
+        self.make_room(bytes);
+        self.log.admit_reserved(bytes);
+        Ok(())
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -219,6 +233,7 @@ impl<D: Disk> Records for FileStorage<D> {
 
     fn end_batch(&mut self) {
         self.log.close_batch();
+        self.reads.wake_batch_waiters();
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {

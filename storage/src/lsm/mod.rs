@@ -36,6 +36,7 @@
 //! steps that purge or reclaim records cannot wait. They read synchronously on the core and
 //! prefetch the next blocks.
 
+mod admission;
 mod loads;
 mod range_scan;
 mod record;
@@ -65,14 +66,14 @@ use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
 use self::threads::{
-    Completion, DELETION_FREE_BYTES_MIN, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
+    Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
 };
 use self::trees::{DiskUsage, Trees};
 use self::undo::Undo;
 use crate::backend::{
     Applied, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition, LogStats,
-    Observer, Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Ticket,
-    Tombstones,
+    Observer, Options, ReadError, Records as _, RemovalCause, Reservations, Stats, Storage,
+    StoreEvent, Ticket, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Wakeup;
@@ -124,6 +125,7 @@ pub(crate) struct LsmStorage {
     /// Set while an atomic batch is applied in steps: the released tickets, which keep its keys loaded.
     open_batch: Option<Vec<Ticket>>,
     undo: Undo,
+    reservations: Reservations,
     appended: LogPosition,
     written: LogPosition,
     durable: LogPosition,
@@ -201,13 +203,6 @@ fn is_foreign(directory: &Path) -> io::Result<bool> {
     Ok(entries.iter().any(|entry| entry.file_name() != LSM_DIRECTORY))
 }
 
-/// Returns the free space that a write of `values` requires: `bytes_min`, unless it only deletes or is
-/// very large. A value is written to the journal and to a table, and may be compacted.
-fn space_for<'v>(values: impl Iterator<Item = Option<&'v [u8]>>, bytes_min: u64) -> u64 {
-    let bytes = values.flatten().map(|value| value.len() as u64).reduce(|sum, len| sum + len);
-    bytes.map_or(DELETION_FREE_BYTES_MIN, |bytes| bytes_min.max(3 * bytes))
-}
-
 impl LsmStorage {
     fn open(options: &Options, disk: &DiskOptions, readers: Readers) -> fjall::Result<Self> {
         if is_foreign(&disk.directory)? {
@@ -253,6 +248,7 @@ impl LsmStorage {
             state: StoreState { is_clearing: false, ..state },
             recovered_heads: None,
             open_batch: None,
+            reservations: Reservations::default(),
             wiped: Version::ZERO,
             clear_cursor: state.is_sweeping.then_some(options.range.first()),
             clear_position: LogPosition::default(),
@@ -439,7 +435,7 @@ impl LsmStorage {
         if mutation.version <= newest {
             return Ok(Applied::Superseded);
         }
-        self.check_space(space_for(std::iter::once(mutation.value), free_bytes_min))?;
+        self.check_batch(&[(token, *mutation)], free_bytes_min)?;
         if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
             && self.tombstones == Tombstones::Drop
         {
@@ -447,33 +443,6 @@ impl LsmStorage {
             meta = None;
         }
         Ok(Applied::Won { replaced: self.merge(token, mutation, now, meta) })
-    }
-
-    fn check_batch(
-        &mut self,
-        batch: &[(Token, Mutation<'_>)],
-        bytes_min: u64,
-    ) -> Result<(), Error> {
-        self.check_space(space_for(batch.iter().map(|(_, it)| it.value), bytes_min))
-    }
-
-    /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.
-    fn check_space(&mut self, free_bytes_min: u64) -> Result<(), Error> {
-        if self.has_failed {
-            return Err(Error::LogFailed);
-        }
-        if self.usage.free_bytes < free_bytes_min {
-            // A sync makes the writer recheck the free space.
-            self.must_sync = true;
-            return Err(Error::DiskFull);
-        }
-        let share = self.memory_bytes_max.unwrap_or(u64::MAX) / RESIDENT_DIVISOR;
-        if self.open_batch.is_some()
-            || (self.resident.bytes() > share.min(RESIDENT_BYTES_MAX) && self.resident.is_dirty())
-        {
-            return Err(Error::Busy(self.loads.wait_for_space()));
-        }
-        Ok(())
     }
 
     /// Sends the pending batch, or a requested sync, to the writer thread unless it is busy.

@@ -11,6 +11,7 @@ use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
+use super::admission::value_bytes;
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
@@ -19,14 +20,14 @@ use super::threads::{
     CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
     ReadRequest,
 };
-use super::{LsmStorage, PendingBatch, Sample, cache_entry, space_for};
+use super::{LsmStorage, PendingBatch, Sample, cache_entry};
 use crate::backend::shared::{ReadGate, SharedTable};
+use crate::memory::check_size;
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
     LogPosition, LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records,
-    Replicable, Reporting, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
+    Replicable, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
 };
-use crate::memory::check_size;
 
 /// Maximum number of records read for one ticket. The limit is a count because record sizes are
 /// unknown until they are read.
@@ -101,17 +102,7 @@ impl Records for LsmStorage {
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        self.now = now;
-        let mut unknown: Vec<LoadKey> = Vec::new();
-        for (token, mutation) in mutations {
-            check_size(mutation)?;
-            if self.known_meta(*token, mutation.key).is_none() {
-                unknown.push((*token, mutation.key.into()));
-            }
-        }
-        if !unknown.is_empty() {
-            return Err(Error::Busy(self.read_all(unknown)));
-        }
+        self.load_batch(mutations, now)?;
         self.check_batch(mutations, FREE_BYTES_MIN)
     }
 
@@ -120,17 +111,30 @@ impl Records for LsmStorage {
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
     ) -> Result<(), Error> {
-        match self.admit(mutations, now) {
-            Err(Error::DiskFull) => self.check_batch(mutations, CONSUMER_FREE_BYTES_MIN),
-            admitted => admitted,
-        }
+        self.load_batch(mutations, now)?;
+        self.check_batch(mutations, CONSUMER_FREE_BYTES_MIN)
     }
 
-    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        match self.admit(mutations, now) {
-            Err(Error::DiskFull) => self.check_batch(mutations, DELETION_FREE_BYTES_MIN),
-            admitted => admitted,
-        }
+    fn reserve(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        is_consumer: bool,
+        now: WallTime,
+    ) -> Result<Reservation, Error> {
+        self.load_batch(mutations, now)?;
+        self.reserve_batch(
+            mutations,
+            if is_consumer { CONSUMER_FREE_BYTES_MIN } else { FREE_BYTES_MIN },
+        )
+    }
+
+    fn admit_reserved(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.load_batch(mutations, now)?;
+        self.check_writable()
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -339,7 +343,7 @@ impl Replicable for LsmStorage {
         check_size(&Mutation::new(b"", head, Version::ZERO))?;
         let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
         let bytes_min = if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN };
-        self.check_space(space_for(std::iter::once(head), bytes_min))?;
+        self.check_space(bytes_min.max(value_bytes(head.unwrap_or_default()) as u64))?;
         self.pending.heads.insert(key, head.map(fjall::Slice::from));
         self.append();
         Ok(())
@@ -596,7 +600,7 @@ impl LsmStorage {
     }
 
     /// Starts reading the keys that are not being read yet, and returns a ticket for all of them.
-    fn read_all(&mut self, keys: Vec<LoadKey>) -> Ticket {
+    pub(super) fn read_all(&mut self, keys: Vec<LoadKey>) -> Ticket {
         let (ticket, unread) = self.loads.wait_for_keys(keys);
         for (token, key) in unread {
             let tree_key = record::tree_key(&self.token_key, token, &key);

@@ -12,7 +12,7 @@
 //! - Every change updates the statistics, which are sums over the items in the table.
 //! - After a successful write, memory use is within the limit. The exceptions are a limit that was
 //!   lowered, a write that did not enlarge the record, a deletion, a repair (see [`Reserve`]), a
-//!   consumer's write, and a replica whose caller evicts.
+//!   consumer's write, a reserved batch, and a replica whose caller evicts.
 
 mod cache;
 mod eviction;
@@ -417,6 +417,10 @@ impl Records for MemoryStorage {
         let admitted = self.admit(mutations, now);
         self.memory_bytes_max = limit;
         admitted
+    }
+
+    fn admit_reserved(&mut self, _: &[(Token, Mutation<'_>)], _: WallTime) -> Result<(), Error> {
+        Ok(())
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {

@@ -15,7 +15,7 @@
 //!
 //! - Memory is charged before it is used. A task that lacks memory is not resumed.
 //! - The holder of the overdraft waits for nothing that a request in its queue can hold. See the
-//!   [order of resources](super::Resource).
+//!   order of resources in `account::Resource`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;

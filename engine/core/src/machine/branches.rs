@@ -6,6 +6,7 @@
 //!                     +-> Locked --+
 //!
 //!   with votes:  Running -> Preparing -> Prepared -> (Voting) -> Deciding -> Writing
+//!                              ^---- one core after another -----+
 //!                Locked -> Preparing -> Prepared -> Locked
 //! ```
 //!
@@ -24,12 +25,13 @@ use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::exec::job::Access;
 use crate::resp::failure::Failure;
+use crate::shard::sequencer::Decision;
 use crate::shard::view::task_reads::Query;
 use crate::shard::{Shard, Shards, Store};
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
-    BranchAddress, CoreIds, Execution, Next, Report, TransactionId, TransactionTask, TxnMessage,
-    Vote,
+    BranchAddress, CoreIds, Execution, Next, Participant, Report, TransactionId, TransactionTask,
+    TxnMessage, Vote,
 };
 use crate::transaction::locks::{BranchId, Locks, Waiter};
 use crate::wait::{DurablePoints, Wait, Waits, add_hold};
@@ -171,11 +173,13 @@ impl Branches {
         }
     }
 
-    pub(super) fn on_commit(&mut self, id: BranchId, commit: Commit) {
-        let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
+    /// Returns the commit if the branch has ended without it, because a core has stopped.
+    pub(super) fn on_commit(&mut self, id: BranchId, commit: Commit) -> Option<Commit> {
+        let Some(branch) = self.in_state(id, BranchState::Locked) else { return Some(commit) };
         branch.commit = commit;
         branch.state = BranchState::Writing;
         self.runnable.push_back(id);
+        None
     }
 
     /// Unlocks the branches whose writes may never arrive because `core` has stopped.
@@ -419,13 +423,7 @@ impl Core {
                 return Ok(BranchState::Locked);
             }
             BranchState::Prepared if branch.votes_needed > 0 => return Ok(BranchState::Voting),
-            BranchState::Prepared | BranchState::Deciding => {
-                branch
-                    .execution
-                    .iter_mut()
-                    .for_each(|it| it.decide(&mut branch.commit, &self.shards));
-                return Ok(BranchState::Writing);
-            }
+            BranchState::Prepared | BranchState::Deciding => return Ok(self.decide(id, branch)),
             BranchState::Writing if !branch.commit.is_due(&self.shards) => {
                 gridkv_cluster::probe!(true, "a transaction waits for its turn");
                 self.branches.turn_waiters.push(id);
@@ -487,11 +485,24 @@ impl Core {
         }
     }
 
-    /// Gives up on the outstanding transactions, because one of them may never be applied everywhere.
-    pub(super) fn abandon_markers(&mut self) {
+    /// Has the next start roll back a transaction that one of its shards will never log.
+    pub(super) fn condemn(&mut self, serial: u64) {
         let mut woken = BTreeSet::new();
-        self.shards.iter().take(1).for_each(|shard| shard.sequencer().abandon(&mut woken));
+        self.shards.sequencer().condemn(serial, &mut woken);
         self.wake_shards(&woken);
+    }
+
+    /// Condemns the transactions that a stopped core has not synced, or has not sent to this one.
+    pub(super) fn condemn_unfinished(&mut self, stopped: usize) {
+        let is_lost = |decision: &Decision, index: u16| {
+            let is_missing = |it: &Shard| it.index() == index && !it.has_applied(decision.serial);
+            self.shards.layout().core_of_shard(index) == stopped
+                || (decision.core == stopped && self.shards.iter().any(is_missing))
+        };
+        let sequencer = self.shards.iter().next().map(Shard::sequencer);
+        if let Some(serial) = sequencer.and_then(|it| it.find_unsynced(is_lost)) {
+            self.condemn(serial);
+        }
     }
 
     fn wake_shards(&mut self, shards: &BTreeSet<u16>) {
@@ -510,14 +521,47 @@ impl Core {
             return BranchState::Writing;
         }
         for participant in execution.participants.iter_mut().filter(|it| !it.commit.is_empty()) {
-            let to = participant.branch.expect("a transaction runs with all its locks");
-            let commit = std::mem::take(&mut participant.commit);
-            let from = BranchAddress { core: self.id, id };
-            let message = TxnMessage::Prepare(to, commit, from);
-            self.links.send_txn_message(participant.core, message);
+            self.request_vote(id, participant);
             branch.votes_needed += 1;
         }
         BranchState::Preparing
+    }
+
+    fn request_vote(&mut self, id: BranchId, participant: &mut Participant) {
+        let to = participant.branch.expect("a transaction runs with all its locks");
+        let commit = std::mem::take(&mut participant.commit);
+        let from = BranchAddress { core: self.id, id };
+        self.links.send_txn_message(participant.core, TxnMessage::Prepare(to, commit, from));
+    }
+
+    /// Decides to commit if all cores have reserved their space, and otherwise asks the next one to wait
+    /// for it. Returns the next state.
+    fn decide(&mut self, id: BranchId, branch: &mut Branch) -> BranchState {
+        let execution = branch.execution.as_mut().expect("the last core has the transaction");
+        let is_ordered = branch.commit.is_ordered();
+        execution.participant(self.id).commit = std::mem::take(&mut branch.commit);
+        if !is_ordered && execution.participants.iter().any(|it| it.commit.needs_vote()) {
+            gridkv_cluster::probe!(true, "a transaction votes in order");
+            for participant in &mut execution.participants {
+                participant.commit.make_ordered();
+                // Its other writes may be waiting for the reservation.
+                self.send(participant.core, TxnMessage::Wake);
+            }
+        }
+        let voter = execution.next_voter();
+        branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
+        match voter {
+            None => {
+                execution.decide(self.id, &mut branch.commit, &self.shards);
+                BranchState::Writing
+            }
+            Some(core) if core == self.id => BranchState::Preparing,
+            Some(core) => {
+                self.request_vote(id, execution.participant(core));
+                branch.votes_needed = 1;
+                BranchState::Voting
+            }
+        }
     }
 
     /// Suspends a branch until its disk waits complete or, if it has none, until the next event
@@ -548,15 +592,9 @@ impl Core {
                 self.links.send_txn_message(participant.core, TxnMessage::Commit(id, commit));
             }
         }
-        match &branch.commit.decision {
-            // The last core writes first, so the transaction is applied nowhere.
-            Some(_) if branch.execution.is_some() => self.abandon_markers(),
-            Some(unapplied) => {
-                let mut woken = BTreeSet::new();
-                self.shards.sequencer().condemn(unapplied.serial, &mut woken);
-                self.wake_shards(&woken);
-            }
-            None => {}
+        branch.commit.release_space();
+        if let Some(unapplied) = &branch.commit.decision {
+            self.condemn(unapplied.serial);
         }
         branch
             .tokens

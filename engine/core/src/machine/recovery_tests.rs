@@ -129,16 +129,15 @@ fn durable_write_makes_the_other_log_sync() {
 }
 
 #[test]
-fn write_after_an_abandoned_transaction_is_kept() {
+fn stopped_core_leaves_no_partial_transaction() {
     let disks = disks();
     let mut pair = torn_rename(&disks, Durability::Commit, 0);
     pair.cores[0].on_core_stopped(1);
-    pair.run_iteration(0);
     while pair.replies[2].is_empty() {
         pair.run_iteration(0);
     }
-    assert_eq!(pair.replies[2], ":5");
-    assert_eq!(after_crash(&disks, &["GET b"]), ["$5 older"]);
+    assert!(pair.replies[2].contains("UNKNOWN"), "{}", pair.replies[2]);
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$3 old", "$-1"]);
 }
 
 #[test]

@@ -365,7 +365,11 @@ impl Core {
             TxnMessage::Wake => {}
 
             TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
-            TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
+            TxnMessage::Commit(id, commit) => {
+                if let Some(lost) = self.branches.on_commit(id, commit).and_then(|it| it.decision) {
+                    self.condemn(lost.serial);
+                }
+            }
             TxnMessage::Report(report) => self.on_report(report),
         }
     }
@@ -513,7 +517,7 @@ impl Core {
             open.merged.failure = Some(Error::Interrupted.into());
             self.finish_transaction(open);
         }
-        self.abandon_markers();
+        self.condemn_unfinished(core);
         self.branches.on_core_stopped(core);
         self.advance_transactions();
     }

@@ -6,6 +6,7 @@
 
 use gridkv_cluster::{Mutation, Token};
 use gridkv_storage::Error as StoreError;
+use gridkv_storage::backend::Reservation;
 
 use super::Store;
 use crate::error::{Error, Result};
@@ -60,12 +61,12 @@ impl Store {
         if mutations.is_empty() {
             return Ok(());
         }
-        self.shard.check_condemned()?;
+        self.shard.check_writable()?;
         let admitted = self.admit_to_store(mutations, role);
         self.on_admission(admitted, mutations.len())
     }
 
-    fn on_admission(&mut self, admitted: Result<(), StoreError>, count: usize) -> Result<()> {
+    fn on_admission<T>(&mut self, admitted: Result<T, StoreError>, count: usize) -> Result<T> {
         admitted.map_err(|error| match error {
             // Each value was checked when it was written.
             StoreError::TooLarge { value_bytes, .. } if count > 1 => {
@@ -75,23 +76,34 @@ impl Store {
         })
     }
 
-    /// Like [`Self::admit`], for mutations that were already admitted once. If other writes have
-    /// used their space since, the store exceeds its memory limit or uses reserved disk space.
-    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
+    /// Like [`Self::admit`], for mutations that are applied later, after [`Self::admit_reserved`].
+    pub(crate) fn reserve(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        role: Role,
+    ) -> Result<Reservation> {
+        if mutations.is_empty() {
+            return Ok(Reservation::default());
+        }
+        self.shard.check_writable()?;
+        let store = self.shard.replica.store_mut();
+        let reserved = match store.reserve(mutations, false, self.shard.now) {
+            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
+                if role == Role::Consumer =>
+            {
+                store.reserve(mutations, true, self.shard.now)
+            }
+            reserved => reserved,
+        };
+        self.on_admission(reserved, mutations.len())
+    }
+
+    /// Admits mutations that have a reservation. They may have to wait, but fail only if the log has.
+    pub(crate) fn admit_reserved(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
         if mutations.is_empty() {
             return Ok(());
         }
-        self.shard.check_condemned()?;
-        let readmit = |store: &mut Self| {
-            let admitted = store.shard.replica.store_mut().readmit(mutations, store.shard.now);
-            store.on_admission(admitted, mutations.len())
-        };
-        let admitted = readmit(self);
-        let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
-        let Some((bytes, eviction)) = self.shard.memory_limit else { return admitted };
-        self.shard.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
-        let admitted = readmit(self);
-        self.shard.replica.store_mut().set_memory_limit(Some(bytes), eviction);
-        admitted
+        let admitted = self.shard.replica.store_mut().admit_reserved(mutations, self.shard.now);
+        self.on_admission(admitted, mutations.len())
     }
 }

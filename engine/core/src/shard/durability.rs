@@ -32,7 +32,7 @@ impl Shard {
             self.appended = self.replica.store().appended();
             self.durable = durable;
             self.is_failed = self.replica.store().has_failed() || self.markers.is_condemned;
-            self.is_log_full = self.replica.store().is_blocked();
+            self.is_log_full = self.replica.store().is_blocked() || self.markers.is_blocked;
         }
         self.reveal();
     }

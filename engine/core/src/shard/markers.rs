@@ -7,9 +7,10 @@
 //!
 //! # Invariants
 //!
-//! - A shard applies transactions in the order of their serials, unless they were abandoned.
+//! - A shard applies transactions in the order of their serials, and skips none.
 //! - The lane of a revocable marker is not reused.
-//! - A shard's writes after an abandoned transaction are revocable until it has logged a horizon.
+//! - If a copy-on-write disk has no space to write a transaction that a shard has appended, the shards
+//!   that have it or a later one count as full until it is written.
 //! - If a shard fails to log a transaction, the shards that have it or a later one become read-only.
 //!   The next start rolls them back, so that no old data is lost.
 //! - No shard is cleared while another has a marker that is not below a durable horizon.
@@ -61,6 +62,10 @@ pub(super) struct Markers {
     pub(super) is_overdue: bool,
     /// True if its latest writes will be rolled back at the next start. It then accepts no others.
     pub(super) is_condemned: bool,
+    /// True if its latest writes stay revocable until the disk has space. It then accepts no others.
+    pub(super) is_blocked: bool,
+    /// The transaction that it has reported as unwritable.
+    blocked_serial: Option<u64>,
     /// True if the store has work to do with writes that have become irrevocable.
     pub(super) needs_tick: bool,
 }
@@ -118,24 +123,34 @@ impl Shard {
         self.lane_write(self.markers.next_lane(), Some(&marker))
     }
 
-    /// Fails if a further transaction over several logs could only be rolled back.
+    /// Fails if a further transaction over several logs could not become durable.
     pub(crate) fn check_sequencer(&self) -> Result<()> {
-        if self.sequencer().marks().is_condemned(u64::MAX) { Err(Error::LogFailed) } else { Ok(()) }
+        let marks = self.sequencer().marks();
+        if marks.is_condemned(u64::MAX) {
+            return Err(Error::LogFailed);
+        }
+        if marks.is_blocked(u64::MAX) { Err(Error::DiskFull) } else { Ok(()) }
     }
 
     /// Fails if the shard accepts no writes because of another one.
     #[inline]
-    pub(super) const fn check_condemned(&self) -> Result<()> {
-        if self.markers.is_condemned { Err(Error::LogFailed) } else { Ok(()) }
+    pub(super) const fn check_writable(&self) -> Result<()> {
+        match (self.markers.is_condemned, self.markers.is_blocked) {
+            (false, false) => Ok(()),
+            (true, _) => Err(Error::LogFailed),
+            (false, true) => Err(Error::DiskFull),
+        }
     }
 
     /// Returns true if no earlier transaction has yet to be applied to this shard.
     pub(crate) fn is_turn_of(&self, decision: &Decision) -> bool {
         let previous = decision.shards.iter().find(|it| it.0 == self.index).map_or(0, |it| it.1);
-        previous <= self.markers.last_serial || {
-            let marks = self.sequencer().marks();
-            previous <= marks.abandoned || marks.is_condemned(previous)
-        }
+        self.has_applied(previous)
+    }
+
+    /// Returns true if this shard has applied the transaction with this serial, which is one of its own.
+    pub(crate) const fn has_applied(&self, serial: u64) -> bool {
+        serial <= self.markers.last_serial
     }
 
     fn update_revocable(&mut self) {
@@ -166,7 +181,8 @@ impl Store {
         self.apply_all(mutations);
         let (lane, markers) = (self.shard.markers.next_lane(), &mut self.shard.markers);
         markers.free_lanes.remove(&lane);
-        markers.last_serial = markers.last_serial.max(serial);
+        assert!(serial > markers.last_serial, "a shard applies transactions in order");
+        markers.last_serial = serial;
         markers.revocable.push_back(Applied {
             serial,
             lane,
@@ -186,7 +202,7 @@ impl Store {
         horizon: u64,
         undone: Option<RangeInclusive<Timestamp>>,
     ) -> Result<()> {
-        self.apply_reserved(
+        self.write_lane(
             self.shard.lane_write(0, Some(&Marker { horizon, undone, ..Marker::default() })),
         )?;
         self.shard.markers.logged = (horizon, self.shard.appended);
@@ -194,12 +210,12 @@ impl Store {
         Ok(())
     }
 
-    fn apply_reserved(&mut self, write: KeyWrite) -> Result<()> {
+    fn write_lane(&mut self, write: KeyWrite) -> Result<()> {
         // Some stores must read from disk to know whether a key exists.
         self.contains(self.shard.key(&write.key))?;
         let writes = [write];
         let mutations = self.shard.assign_versions(&writes);
-        self.readmit(&mutations).map(|()| self.apply_all(&mutations))
+        self.commit(&mutations, Role::Consumer)
     }
 
     /// Makes this shard's markers irrelevant, before shards are cleared. The call is held until that
@@ -240,20 +256,19 @@ impl Store {
         let synced =
             markers.revocable.range(markers.synced_count..).take_while(|it| it.position <= durable);
         if let count @ 1.. = synced.clone().count() {
-            markers.sequencer.on_synced(synced.map(|it| it.serial), woken);
+            markers.sequencer.on_synced(self.shard.index, synced.map(|it| it.serial), woken);
             markers.synced_count += count;
         }
-        match markers.revocable.get(markers.synced_count) {
-            Some(lost) if self.shard.replica.store().has_failed() => {
-                markers.sequencer.condemn(lost.serial, woken);
-            }
-            Some(_)
-                if self.shard.is_log_full
-                    && markers.sequencer.marks().abandoned < markers.last_serial =>
-            {
-                markers.sequencer.abandon(woken);
-            }
-            _ => {}
+        let unsynced = markers.revocable.get(markers.synced_count).map(|it| it.serial);
+        if let Some(serial) = unsynced
+            && self.shard.replica.store().has_failed()
+        {
+            markers.sequencer.condemn(serial, woken);
+        }
+        let blocked_serial = unsynced.filter(|_| self.shard.replica.store().is_blocked());
+        if blocked_serial != markers.blocked_serial {
+            markers.blocked_serial = blocked_serial;
+            markers.sequencer.set_blocked(self.shard.index, blocked_serial, woken);
         }
         let is_due = markers.due_at.take_if(|at| *at <= now).is_some();
         let is_awaited = std::mem::take(&mut markers.is_awaited) || is_due;
@@ -291,15 +306,9 @@ impl Store {
             self.shard.replica.store_mut().request_commit();
         }
         let count = self.shard.markers.revocable.len();
-        while let Some(&Applied { serial, lane, .. }) = self.shard.markers.revocable.front() {
-            if serial <= marks.abandoned && self.shard.markers.logged.0 < serial {
-                self.try_log_horizon();
-            }
-            let (horizon, position) = self.shard.markers.logged;
-            let is_complete = serial > marks.abandoned && serial <= marks.horizon;
-            if !is_complete && (horizon < serial || position > durable) {
-                break;
-            }
+        while let Some(&Applied { serial, lane, .. }) = self.shard.markers.revocable.front()
+            && serial <= marks.horizon
+        {
             self.shard.markers.revocable.pop_front();
             self.shard.markers.free_lanes.insert(lane);
             self.shard.markers.synced_count = self.shard.markers.synced_count.saturating_sub(1);
@@ -310,6 +319,10 @@ impl Store {
                 (self.shard.markers.limit(durable), true);
             self.shard.reveal();
         }
+        let last = self.shard.markers.revocable.back();
+        self.shard.markers.is_blocked = last.is_some_and(|it| marks.is_blocked(it.serial));
+        self.shard.is_log_full =
+            self.shard.replica.store().is_blocked() || self.shard.markers.is_blocked;
         let oldest = self.shard.markers.revocable.front().map(|it| it.applied_at);
         self.shard.markers.is_overdue = matches!((self.shard.durability, oldest),
             (Durability::Interval(interval), Some(at)) if at + interval <= self.shard.now);
@@ -383,7 +396,7 @@ impl Store {
         let count = if own.lanes == [Default::default()] { 0 } else { own.lanes.len() as u32 };
         // After an error or a crash, the remaining lanes must be the lowest.
         let _ = self.with_blocking_reads(|it| {
-            (0..count).rev().try_for_each(|lane| it.apply_reserved(it.shard.lane_write(lane, None)))
+            (0..count).rev().try_for_each(|lane| it.write_lane(it.shard.lane_write(lane, None)))
         });
         self.hold = None;
     }

@@ -120,7 +120,7 @@ impl Store {
     ) -> Result<bool> {
         let key = Key { bytes: mutation.key, token };
         if self.shard.has_log {
-            self.shard.check_condemned()?;
+            self.shard.check_writable()?;
             self.load_if_unknown(key)?;
         }
         mutation.version = self.shard.clock.tick(self.shard.now);
@@ -213,7 +213,7 @@ impl Store {
     }
 
     pub(crate) fn clear(&mut self) -> Result<()> {
-        self.shard.check_condemned()?;
+        self.shard.check_writable()?;
         let version = self.shard.clock.tick(self.shard.now);
         self.shard.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.shard.owners.on_cleared(..);

@@ -1,10 +1,15 @@
 //! Applies a transaction's writes on one core, where it has locked their keys.
+//!
+//! If several shards write, each first votes by reserving its space. The cores vote concurrently as long
+//! as none has to wait for space. Otherwise all release their reservations and vote again in the order
+//! of their shards, because the space of one transaction may be what another waits for.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Mutation, Token};
+use gridkv_storage::backend::Reservation;
 use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
@@ -35,7 +40,12 @@ pub(crate) struct Commit {
     pub(crate) spares_databases: bool,
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
+    /// True once this core has voted for the commit.
     is_prepared: bool,
+    /// One for each of the first shards of the core.
+    reservations: SmallVec<[Reservation; 1]>,
+    /// True if no later shard has a reservation, so that the vote may wait for space.
+    is_ordered: bool,
     /// All shards of a transaction over several logs, if this core has one of them.
     pub(super) marked: ShardIds,
     pub(crate) decision: Option<Arc<Decision>>,
@@ -62,9 +72,38 @@ impl Commit {
         self.is_flush
     }
 
-    /// Returns true unless an earlier transaction has yet to be applied to one of its shards.
+    /// Returns true unless it must wait for an earlier transaction to be applied to one of its shards.
     pub(crate) fn is_due(&self, shards: &Shards) -> bool {
+        self.is_next(shards)
+            || self.decision.as_ref().is_some_and(|it| shards.sequencer().is_condemned(it.serial))
+    }
+
+    fn is_next(&self, shards: &Shards) -> bool {
         self.decision.as_ref().is_none_or(|it| shards.iter().all(|shard| shard.is_turn_of(it)))
+    }
+
+    /// Returns true if the core has yet to reserve its space.
+    pub(crate) fn needs_vote(&self) -> bool {
+        !self.is_empty() && !self.is_flush && !self.is_prepared
+    }
+
+    pub(crate) const fn is_ordered(&self) -> bool {
+        self.is_ordered
+    }
+
+    /// Withdraws the vote, which is then repeated in the order of the shards.
+    pub(crate) fn make_ordered(&mut self) {
+        self.release_space();
+        self.is_prepared = false;
+        self.is_ordered = true;
+    }
+
+    pub(crate) fn holds_space(&self) -> bool {
+        !self.reservations.is_empty()
+    }
+
+    pub(crate) fn release_space(&mut self) {
+        self.reservations.clear();
     }
 
     pub(crate) const fn has_written(&self) -> bool {
@@ -86,9 +125,16 @@ impl Commit {
             return Ok(());
         }
         if self.done_count == 0 {
-            self.write_new_pages(shards)?;
+            // Recovery would take its marker as proof that the shard has the earlier transaction.
+            if !self.is_next(shards) {
+                return Err(Error::LogFailed);
+            }
+            if !self.is_prepared {
+                self.write_new_pages(shards)?;
+            }
             (self.done_count, self.batches) = self.admit_and_apply(shards)?;
             self.decision = None;
+            self.release_space();
         }
         while let Some((index, batch)) = self.batches.last_mut() {
             batch.step(shards.by_index(*index), &mut self.writes)?;
@@ -112,23 +158,60 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`]. Returns false if
-    /// it must be repeated after its holds.
+    /// Reserves the space in all shards of the core, unless that means waiting out of order. Fails like
+    /// [`Commit::resume`]. Returns false if it must be repeated after its holds.
     pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<bool> {
         if self.is_flush {
             return Ok(!try_map_all(shards.stores(), Store::retire_markers)?.contains(&false));
         }
-        self.write_new_pages(shards)?;
-        if !self.is_prepared {
-            self.admit(shards, &[])?;
-            self.is_prepared = true;
+        if !self.marked.is_empty() {
+            shards.iter().take(1).try_for_each(Shard::check_sequencer)?;
+        }
+        if self.is_ordered {
+            self.write_new_pages(shards)?;
+        } else if self.may_have_new_pages(shards) {
+            return Ok(true);
         }
         let markers = self.markers(shards);
-        if !markers.is_empty() {
-            shards.iter().take(1).try_for_each(Shard::check_sequencer)?;
-            self.admit(shards, &markers)?;
+        match self.reserve(shards, &markers) {
+            Ok(()) => self.is_prepared = true,
+            Err(Error::Busy) if self.is_ordered => {
+                self.load_keys(shards, &markers)?;
+                return Err(Error::Busy);
+            }
+            Err(Error::Busy) => {
+                // Reads depend on no other transaction.
+                shards.discard_waits();
+                self.load_keys(shards, &markers)?;
+            }
+            Err(error) => return Err(error),
         }
         Ok(true)
+    }
+
+    fn reserve(&mut self, shards: &mut Shards, markers: &[KeyWrite]) -> Result<()> {
+        let by_shard = assign_versions(shards, markers, &self.writes);
+        let role = self.role();
+        for (store, mutations) in shards.stores().zip(&by_shard).skip(self.reservations.len()) {
+            self.reservations.push(store.reserve(mutations, role)?);
+        }
+        Ok(())
+    }
+
+    fn role(&self) -> Role {
+        Role::of_all(self.writes.iter().map(|it| it.role))
+    }
+
+    /// Has all shards read together. They keep what they have read until the commit.
+    fn load_keys(&self, shards: &mut Shards, markers: &[KeyWrite]) -> Result<()> {
+        try_map_all(markers.iter().chain(&self.writes), |write| exists(shards, write)).map(drop)
+    }
+
+    fn may_have_new_pages(&self, shards: &mut Shards) -> bool {
+        shards.have_logs()
+            && self.writes.iter().map(cost).sum::<usize>()
+                > shards.views().next().map_or(0, |it| it.slice.step_work / 4)
+            && self.writes.iter().any(|it| is_owner(&it.key))
     }
 
     fn markers(&self, shards: &Shards) -> Vec<KeyWrite> {
@@ -140,11 +223,7 @@ impl Commit {
     /// writes. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
     /// deletes them if the commit fails.
     fn write_new_pages(&mut self, shards: &mut Shards) -> Result<()> {
-        if self.new_pages.is_none()
-            && shards.have_logs()
-            && self.writes.iter().map(cost).sum::<usize>()
-                > shards.views().next().map_or(0, |it| it.slice.step_work / 4)
-        {
+        if self.new_pages.is_none() && self.may_have_new_pages(shards) {
             let owners = self.writes.iter().filter(|it| is_owner(&it.key) && it.value.is_some());
             let ids = try_map_all(owners, |it| {
                 Ok(if exists(shards, it)? { None } else { Id::of_key(&it.key) })
@@ -184,22 +263,17 @@ impl Commit {
         shards: &mut Shards,
         markers: &'w [KeyWrite],
     ) -> Result<ShardMutations<'w>> {
-        for writes in self.writes.chunks(PREFETCH_COUNT).take(PREFETCH_ROUND_COUNT_MAX) {
-            shards.prefetch(
-                &writes.iter().map(|it| it.token).collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
-            );
-        }
-        let assign = |it: &mut Shard| {
-            [it.assign_versions(markers), it.assign_versions(&self.writes)].concat()
-        };
-        let by_shard: ShardMutations<'_> = shards.iter_mut().map(assign).collect();
-        let role = Role::of_all(self.writes.iter().map(|it| it.role));
+        let by_shard = assign_versions(shards, markers, &self.writes);
+        let role = self.role();
         let admitted = shards.stores().zip(&by_shard).try_for_each(|(store, mutations)| {
-            if self.is_prepared { store.readmit(mutations) } else { store.admit(mutations, role) }
+            if self.is_prepared {
+                store.admit_reserved(mutations)
+            } else {
+                store.admit(mutations, role)
+            }
         });
         if admitted == Err(Error::Busy) {
-            // All shards read together, and keep what they have read until the commit.
-            try_map_all(markers.iter().chain(&self.writes), |write| exists(shards, write))?;
+            self.load_keys(shards, markers)?;
         }
         admitted.map(|()| by_shard)
     }
@@ -228,6 +302,20 @@ impl Commit {
         shards.budget().add(self.writes.iter().map(cost).sum());
         Ok((self.writes.len(), batches))
     }
+}
+
+fn assign_versions<'w>(
+    shards: &mut Shards,
+    markers: &'w [KeyWrite],
+    writes: &'w [KeyWrite],
+) -> ShardMutations<'w> {
+    for writes in writes.chunks(PREFETCH_COUNT).take(PREFETCH_ROUND_COUNT_MAX) {
+        shards
+            .prefetch(&writes.iter().map(|it| it.token).collect::<SmallVec<[_; PREFETCH_COUNT]>>());
+    }
+    let assign =
+        |it: &mut Shard| [it.assign_versions(markers), it.assign_versions(writes)].concat();
+    shards.iter_mut().map(assign).collect()
 }
 
 /// Some stores must read from disk to know whether a key exists, before they can write it.

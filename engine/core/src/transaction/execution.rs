@@ -11,7 +11,7 @@
 //!
 //! A transaction starts on its client's core, which costs no message, and then visits the other
 //! cores in index order. Over two cores it therefore takes one batch in each direction. If stores
-//! can be full, the last core first asks the others whether they would accept their writes
+//! can be full, the last core first asks the others to reserve the space for their writes
 //! (Prepare, Vote), which is the first phase of a two-phase commit. No step waits for a log: a crash is handled
 //! by the [recovery point](gridkv_storage::backend::RecoveryPoint) of the node.
 
@@ -560,12 +560,21 @@ impl Execution {
             || (may_reject && self.access != Access::Any && writers.count() > 1)
     }
 
+    /// Returns the first core that has yet to reserve its space. All commits must be with the participants.
+    pub(crate) fn next_voter(&self) -> Option<usize> {
+        let mut rest = self.participants.iter().skip_while(|it| !it.commit.needs_vote());
+        let core = rest.next()?.core;
+        self.grant.assert_may_wait_for(Resource::LogSpace);
+        assert!(rest.all(|it| !it.commit.holds_space()), "space is awaited in the order of shards");
+        Some(core)
+    }
+
     /// Numbers a transaction over several logs, once all cores have voted. `own` is the commit of this one.
-    pub(crate) fn decide(&mut self, own: &mut Commit, shards: &Shards) {
+    pub(crate) fn decide(&mut self, core: usize, own: &mut Commit, shards: &Shards) {
         let commits = self.participants.iter_mut().map(|it| &mut it.commit).chain([own]);
         let mut decision = None;
         for commit in commits.filter(|it| !it.marked.is_empty()) {
-            let decide = || shards.sequencer().decide(&commit.marked);
+            let decide = || shards.sequencer().decide(core, &commit.marked);
             commit.decision = Some(Arc::clone(decision.get_or_insert_with(decide)));
         }
     }

@@ -19,13 +19,13 @@
 //! # Invariants
 //!
 //! - A transaction waits for a lock only before it runs, and while it holds none on a core with a
-//!   higher index, so there are no deadlocks.
+//!   higher index. See the order of resources in `account::Resource`.
 //! - A transaction holds no lock while it waits for the log.
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
 //! - After a crash, a node has either all of a transaction's writes or none, at every durability.
-//! - A full store rejects the entire transaction. If a disk fills up or fails between a core's vote
-//!   and its sync, the client is told that the outcome is unknown.
+//! - A full store rejects the entire transaction. A vote reserves its space, so a decided commit is
+//!   not refused. If a log fails or a core stops after that, the next start rolls the commit back.
 
 pub(crate) mod commit;
 pub(crate) mod execution;

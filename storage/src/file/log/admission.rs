@@ -32,10 +32,7 @@ impl<D: Disk> Wal<D> {
                 *credit = credit.saturating_sub(bytes as u64);
             }
         }
-        if self.open_commit.as_ref().is_some_and(|open| open.bytes.len() + bytes > COMMIT_BYTES_MAX)
-        {
-            self.close_commit();
-        }
+        self.close_commit_before(bytes);
         if !self.has_space(bytes, priority) {
             self.roll(priority, bytes)?;
         }
@@ -43,6 +40,15 @@ impl<D: Disk> Wal<D> {
             self.waiting_record_bytes.take_if(|waiting| *waiting <= bytes);
         }
         Ok(())
+    }
+
+    /// Closes the open commit if `bytes` more would make it too large.
+    #[inline]
+    pub(super) fn close_commit_before(&mut self, bytes: usize) {
+        if self.open_commit.as_ref().is_some_and(|open| open.bytes.len() + bytes > COMMIT_BYTES_MAX)
+        {
+            self.close_commit();
+        }
     }
 
     /// Returns the space to admit for an atomic batch of `count` records with `bytes` in total, or
@@ -80,6 +86,7 @@ impl<D: Disk> Wal<D> {
     /// Returns true if a record fits into the active segment, and leaves the reserve.
     fn has_space(&self, bytes: usize, priority: Priority) -> bool {
         let Some(active) = &self.active else { return false };
+        let bytes = bytes + self.reserved.total.bytes();
         let open_bytes =
             self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
         // The first writes of a new store do not wait until the reserve is allocated.
@@ -152,6 +159,7 @@ impl<D: Disk> Wal<D> {
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit_bytes != Some(0)
             && !self.batch.is_open
+            && !self.reserved.is_awaited
             && !self.is_sync_overdue();
         // After a failure, waiting clients must retry so that they receive the error.
         self.has_failed || self.is_blocked() || can_accept

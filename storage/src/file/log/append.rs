@@ -28,7 +28,10 @@ impl<D: Disk> Wal<D> {
     pub(in crate::file) fn fits_commit(&self, bytes: usize, count: usize) -> bool {
         let bytes =
             bytes + self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |it| it.bytes.len());
-        let rest = self.active.as_ref().and_then(|active| active.rest_after(bytes, count));
+        let rest = self
+            .active
+            .as_ref()
+            .and_then(|active| active.rest_after(bytes + self.reserved.total.bytes(), count));
         bytes <= COMMIT_BYTES_MAX
             && !self.batch.is_open
             && rest.is_some_and(|it| {

@@ -40,6 +40,7 @@ mod commit;
 mod disk_full;
 mod files;
 mod oversized;
+mod reservations;
 mod reserve;
 mod schedule;
 mod seal;
@@ -56,6 +57,8 @@ use gridkv_cluster::{Instant, Mutation, Token, Version};
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 use self::oversized::Oversized;
+use self::reservations::Reserved;
+pub(super) use self::reservations::reservation_bytes;
 use self::reserve::FileTotals;
 pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
@@ -206,6 +209,7 @@ pub(super) struct Wal<D> {
     /// Size of a record that did not fit and needs the next segment.
     waiting_record_bytes: Option<usize>,
     oversized: Oversized,
+    reserved: Reserved,
     /// Size of the next new file.
     next_file_bytes: usize,
     next_segment: SegmentId,
@@ -310,6 +314,7 @@ impl<D: Disk> Wal<D> {
             is_preparing: false,
             waiting_record_bytes: None,
             oversized: Oversized::default(),
+            reserved: Reserved::default(),
             next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
             next_segment: SegmentId(recovered.segment_max.0 + 1),
             open_commit: None,
@@ -395,6 +400,10 @@ impl<D: Disk> Wal<D> {
 
     /// Rolls over to the next segment to make space for a record of `bytes` bytes.
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), AppendError> {
+        if self.reserved.total.bytes() > 0 {
+            self.reserved.is_awaited = true;
+            return Err(AppendError::Busy);
+        }
         let Some(spare) = self.spare.filter(|_| self.may_roll(bytes, priority)) else {
             return Err(self.reject(bytes, priority));
         };
@@ -463,6 +472,7 @@ impl<D: Disk> Wal<D> {
     /// Starts the disk operations that are due.
     pub(super) fn tick(&mut self, now: Instant) {
         self.now = now;
+        self.reserved.is_awaited &= self.reserved.total.bytes() > 0;
         if self.has_failed {
             return;
         }

@@ -137,7 +137,7 @@ impl View {
         let store = self.store();
         let Shard { clock, now, .. } = &mut store.shard;
         let (version, now) = (clock.tick(*now), *now);
-        let is_patched = store.shard.check_condemned().is_ok()
+        let is_patched = store.shard.check_writable().is_ok()
             && store.shard.replica.patch(key.token, key.bytes, Patch { version, ..patch }, now);
         if is_patched {
             store.on_write();

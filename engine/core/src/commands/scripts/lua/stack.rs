@@ -27,6 +27,10 @@ pub(super) type Position = c_int;
 /// The number of free positions with which a native function starts.
 const HEADROOM: c_int = ffi::LUA_MINSTACK;
 
+/// The heap of a task may grow by this much without a charge, which is about the size of an empty
+/// interpreter. The garbage of an ordinary script depends on earlier ones, and must not decide who waits.
+const UNMETERED_BYTES: usize = 256 << 10;
+
 type Native = Box<dyn Fn(&mut Stack) -> Result<c_int>>;
 
 /// A value on the stack.
@@ -101,7 +105,7 @@ unsafe extern "C-unwind" fn on_allocate(
     let (bytes, initial_bytes) = unsafe {
         (ffi::lua_totalbytes(state, -1), ffi::lua_getthreaddata(ffi::lua_mainthread(state)).addr())
     };
-    charge(MemoryUse::Lua, bytes.saturating_sub(initial_bytes));
+if bytes > initial_bytes + UNMETERED_BYTES { charge(MemoryUse::Lua, bytes - initial_bytes); }
 }
 
 impl Stack {

@@ -1,0 +1,88 @@
+//! Decides whether the disk and the write buffers have space for a write.
+
+use gridkv_cluster::model::token::hidden::is_lane;
+use gridkv_cluster::{Mutation, Token, WallTime};
+
+use super::loads::LoadKey;
+use super::threads::DELETION_FREE_BYTES_MIN;
+use super::{LsmStorage, RESIDENT_BYTES_MAX, RESIDENT_DIVISOR};
+use crate::backend::{Error, Reservation};
+use crate::memory::check_size;
+
+/// Returns the disk space for a value. It is written to the journal and to a table, and may be compacted.
+pub(super) const fn value_bytes(value: &[u8]) -> usize { 3 * value.len() }
+
+/// Returns the disk space for the values of a batch, or `None` if it only deletes.
+fn value_space(mutations: &[(Token, Mutation<'_>)]) -> Option<usize> {
+    // A marker is needed by a transaction that deletes too.
+    let values = mutations.iter().filter(|(_, it)| !is_lane(it.key)).filter_map(|(_, it)| it.value);
+    values.map(value_bytes).reduce(|sum, bytes| sum + bytes)
+}
+
+impl LsmStorage {
+    /// Checks the sizes of a batch. Fails with [`Error::Busy`] until the records of its keys are known.
+    pub(super) fn load_batch(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.now = now;
+        let mut unknown: Vec<LoadKey> = Vec::new();
+        for (token, mutation) in mutations {
+            check_size(mutation)?;
+            if self.known_meta(*token, mutation.key).is_none() {
+                unknown.push((*token, mutation.key.into()));
+            }
+        }
+        if !unknown.is_empty() {
+            return Err(Error::Busy(self.read_all(unknown)));
+        }
+        Ok(())
+    }
+
+    /// Checks that a batch can be accepted. Unless it only deletes, at least `free_bytes_min` must be free.
+    pub(super) fn check_batch(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        free_bytes_min: u64,
+    ) -> Result<(), Error> {
+        self.check_space(match value_space(mutations) {
+            Some(bytes) => free_bytes_min.max(bytes as u64) + self.reservations.bytes() as u64,
+            None => DELETION_FREE_BYTES_MIN,
+        })
+    }
+
+    /// Like [`Self::check_batch`], but keeps the space.
+    pub(super) fn reserve_batch(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        free_bytes_min: u64,
+    ) -> Result<Reservation, Error> {
+        self.check_batch(mutations, free_bytes_min)?;
+        Ok(self.reservations.add(value_space(mutations).unwrap_or(0)))
+    }
+
+    /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.
+    pub(super) fn check_space(&mut self, free_bytes_min: u64) -> Result<(), Error> {
+        if !self.has_failed && self.usage.free_bytes < free_bytes_min {
+            // A sync makes the writer recheck the free space.
+            self.must_sync = true;
+            return Err(Error::DiskFull);
+        }
+        self.check_writable()
+    }
+
+    /// Like [`Self::check_space`], regardless of the disk space.
+    pub(super) fn check_writable(&mut self) -> Result<(), Error> {
+        if self.has_failed {
+            return Err(Error::LogFailed);
+        }
+        let share = self.memory_bytes_max.unwrap_or(u64::MAX) / RESIDENT_DIVISOR;
+        if self.open_batch.is_some()
+            || (self.resident.bytes() > share.min(RESIDENT_BYTES_MAX) && self.resident.is_dirty())
+        {
+            return Err(Error::Busy(self.loads.wait_for_space()));
+        }
+        Ok(())
+    }
+}
