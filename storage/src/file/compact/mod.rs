@@ -211,11 +211,12 @@ impl<D: Disk> FileStorage<D> {
                 break;
             }
         }
-        let can_free = self.can_free();
+        // The snapshot that has pinned the files may itself be waiting for space.
+        let can_free = self.can_free() && self.pin_count == 0;
         let expects_space = self.compaction.job.is_some() || can_free || self.log.is_freeing();
         self.log.set_expects_space(expects_space);
         self.log.expected_bytes = self.expected_bytes();
-        self.log.publish_surplus(can_free && self.pin_count == 0);
+        self.log.publish_surplus(can_free);
     }
 
     pub(in crate::file) fn can_free(&self) -> bool {
