@@ -106,9 +106,10 @@ impl Sketch {
         count.clamp(BLOCK_COUNT_MIN, BLOCK_COUNT_MAX).next_power_of_two() as usize
     }
 
-    /// Returns true if a sketch for this limit would have the same size.
+    /// Returns true if a sketch for this limit would have the same size, or twice that. A limit that
+    /// fluctuates must not keep resetting the counts.
     pub(crate) fn is_sized_for(&self, memory_bytes_max: Option<u64>) -> bool {
-        self.block_count == Self::block_count_for(memory_bytes_max)
+        (self.block_count..=2 * self.block_count).contains(&Self::block_count_for(memory_bytes_max))
     }
 
     pub(crate) const fn bytes(&self) -> u64 {

@@ -40,6 +40,7 @@
 mod arena;
 pub mod atomic_file;
 pub mod backend;
+pub mod budget;
 mod built_in;
 pub mod changes;
 #[cfg(any(test, feature = "testing"))]

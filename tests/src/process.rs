@@ -56,11 +56,19 @@ pub fn run_tool(args: &[&str]) -> Result<String, String> {
 
 /// Returns the resident set size of a process, in bytes.
 pub fn resident_bytes(pid: u32) -> u64 {
-    let status =
-        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS is listed");
-    let kib = line.split_whitespace().nth(1).and_then(|text| text.parse::<u64>().ok());
-    kib.expect("VmRSS is a number") << 10
+    status_bytes(pid, "VmRSS:").expect("the process is running")
+}
+
+/// Returns the largest resident set size that a process has had, in bytes, unless it has exited.
+pub fn peak_resident_bytes(pid: u32) -> Option<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
 }
 
 /// Returns the number of open file descriptors of this process, excluding the one used to count

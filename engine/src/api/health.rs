@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_core::error::Error;
-use gridkv_core::machine::disk_queue::StuckWork;
+use gridkv_core::machine::stalls::{Stalls, StuckWork};
 use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::Shard;
 
@@ -187,7 +187,7 @@ impl Handle {
             return Ok(health);
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
-        health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
+        health.degraded.extend(describe_stalls(&cores));
         health.degraded.extend(Snapshots::of(self.node()).problems());
         health.degraded.extend(fullness_reason);
         if is_disk_full {
@@ -219,6 +219,12 @@ impl Handle {
         if let Some(waited) = cores.iter().filter_map(|core| core.disk_hang).max() {
             let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
             reasons.push(format!("the disk has not responded for {waited}"));
+        }
+        let is_deadlocked = cores.iter().any(|core| core.stalls.oldest.is_some())
+            && !cores.iter().any(|core| core.stalls.is_working);
+        self.node().is_deadlocked.store(is_deadlocked, Ordering::Relaxed);
+        if is_deadlocked {
+            reasons.extend(describe_stalls(cores));
         }
         Ok(reasons)
     }
@@ -359,8 +365,7 @@ struct CoreHealth {
     is_disk_full: bool,
     /// True if the other members are still learning that this node is up.
     is_starting: bool,
-    /// Describes requests that have waited unusually long for the disk.
-    disk_stall: Option<String>,
+    stalls: Stalls,
 }
 
 impl CoreHealth {
@@ -376,19 +381,25 @@ fn describe_outage(unreachable_count: u16, unwritable_count: u16) -> Option<Stri
     (count > 0).then(|| format!("too few replicas of {count} of {SLOT_COUNT} slots can {action}"))
 }
 
-fn core_health(state: &mut CoreState) -> CoreHealth {
-    let now = state.time();
-    let CoreState { id, core, .. } = state;
-    let (shards, replication) = (&core.shards, &core.replication);
-    let stuck = core.stuck_work(now.at);
-    let count = stuck.len();
-    let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
-    let longest = stuck.into_iter().max_by_key(|work| work.waited);
-    let disk_stall = longest.map(|StuckWork { name, waited }| {
+/// Returns one line for each core on which requests make no progress.
+fn describe_stalls(cores: &[CoreHealth]) -> impl Iterator<Item = String> {
+    cores.iter().enumerate().filter_map(|(id, core)| {
+        let Stalls { oldest, count, .. } = core.stalls;
+        let StuckWork { name, awaited, waited } = oldest?;
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
         let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-        format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
-    });
+        Some(format!(
+            "core {id}: {name} has been waiting on {} for {waited}{others}",
+            awaited.name()
+        ))
+    })
+}
+
+fn core_health(state: &mut CoreState) -> CoreHealth {
+    let now = state.time();
+    let core = &state.core;
+    let (shards, replication) = (&core.shards, &core.replication);
+    let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
     CoreHealth {
         disk_hang: shards.iter().filter(|it| it.is_disk_hung()).map(Shard::disk_wait).max(),
         failed_shards: failed_shards.collect(),
@@ -396,7 +407,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         fullness_reason: shards.capacity_warning(),
         is_disk_full: shards.iter().any(Shard::is_disk_full),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
-        disk_stall,
+        stalls: core.stalls(),
     }
 }
 

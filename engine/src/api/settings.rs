@@ -13,7 +13,8 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 20] = [
+const DYNAMIC_OPTIONS: [&str; 21] = [
+    "cache",
     "client_timeout",
     "cluster_secret",
     "durability",
@@ -194,9 +195,10 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
     for shard in state.core.shards.iter_mut() {
         shard.set_durability(settings.durability);
     }
-    if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
+    if changes.iter().any(|(name, _)| ["cache", "max_memory", "eviction"].contains(name)) {
         for shard in state.core.shards.iter_mut() {
             shard.set_memory_limit(settings.max_memory, settings.eviction);
+            shard.set_cache_limit(settings.cache_bytes());
         }
     }
 }

@@ -116,7 +116,8 @@ impl Builder {
         self
     }
 
-    /// Limits the memory of records and index to `bytes`, summed over all shards.
+    /// Limits the memory of records and index to `bytes`, which all shards share. The default
+    /// is 512 MiB.
     #[must_use]
     pub fn max_memory(mut self, bytes: u64, eviction: Eviction) -> Self {
         self.config.max_memory = Some(bytes);
@@ -168,7 +169,7 @@ impl Builder {
     /// Sets the size in bytes of an on-disk backend's record cache, summed over all shards.
     #[must_use]
     pub fn cache(mut self, bytes: u64) -> Self {
-        self.config.cache = bytes;
+        self.config.cache = Some(bytes);
         self
     }
 

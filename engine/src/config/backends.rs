@@ -65,6 +65,7 @@ impl Config {
         let is_off = match option {
             "durability" => self.durability == Durability::None,
             "scrub_interval" => self.scrub_interval.is_none(),
+            "cache" => self.cache == Self::embedded().cache,
             _ => false,
         };
         self.is_built_in_except(backends)

@@ -8,6 +8,7 @@ mod address;
 mod backends;
 mod cluster;
 mod core_ports;
+mod memory;
 mod options;
 pub(crate) mod snapshot_target;
 mod syntax;
@@ -123,8 +124,9 @@ pub struct Config {
     pub data: PathBuf,
     /// When an on-disk backend acknowledges a write.
     pub durability: Durability,
-    /// Size of an on-disk backend's record cache in bytes, for the whole node.
-    pub cache: u64,
+    /// Size of an on-disk backend's record cache in bytes, for the whole node. `None` is a quarter of
+    /// [`Config::machine_memory`].
+    pub cache: Option<u64>,
     /// Size of a WAL segment in a new directory, in bytes. Must be a power of two.
     pub segment: u32,
     /// How writes are made durable; `None` to pick the faster method for the disk.
@@ -235,7 +237,7 @@ impl Default for Config {
             storage: String::new(),
             data: PathBuf::new(),
             durability: Durability::Commit,
-            cache: 0,
+            cache: None,
             segment: 0,
             sync: None,
             scrub_interval: None,
@@ -375,6 +377,7 @@ impl Config {
             is_pinned: false,
             has_shared_reads: true,
             is_resharded: true,
+            cache: Some(memory::SMALL_CACHE_BYTES),
             ..Self::default()
         }
     }

@@ -131,8 +131,9 @@ pub const OPTIONS: &[OptionInfo] = options! {
     Storage "durability": "commit|interval:TIME|none" = "commit", durability: DURABILITY,
         "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; \
          none: reply immediately, no guarantee";
-    Memory "cache": "SIZE" = "512MiB", cache: Size(1 << 20, u64::MAX),
-        "size of the record cache of an on-disk backend";
+    Memory "cache": "SIZE|auto" = "auto", cache: Or("auto", Size(1 << 20, u64::MAX)),
+        "size of the record cache of an on-disk backend; auto is a quarter of the memory of the \
+         machine or control group";
     Storage "segment": "SIZE" = "64MiB", segment: SEGMENT,
         "size of WAL segments, a power of two, 1MiB to 64MiB";
     Storage "sync": "auto|fdatasync|dsync" = "auto", sync: Or("auto", SYNC_METHODS),

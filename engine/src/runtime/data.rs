@@ -79,7 +79,7 @@ impl DataDir {
         DiskOptions {
             directory: self.directory.shard_path(shard),
             io: io.clone(),
-            cache_bytes_max: config.cache / u64::from(self.shard_count()),
+            cache_bytes_max: config.cache_bytes() / u64::from(self.shard_count()),
             durability: config.durability,
             segment_bytes: self.directory.segment_bytes(),
             sync_method: self.sync_method,

@@ -12,6 +12,7 @@ use gridkv_core::account::working_memory::WorkingMemory;
 use gridkv_core::shard::Layout;
 use gridkv_core::shard::sequencer::Sequencer;
 use gridkv_net::ring::Config as RingConfig;
+use gridkv_storage::budget::MemoryBudget;
 use gridkv_storage::shared::SharedReader;
 
 use crate::config::Config;
@@ -62,6 +63,9 @@ pub(crate) struct Node {
     pub(crate) sequencer: Arc<Sequencer>,
     pub(crate) long_scripts: Arc<LongScripts>,
     pub(crate) working_memory: Arc<WorkingMemory>,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
+    /// True if the latest health check found waiting requests, and no work that they could be waiting for.
+    pub(crate) is_deadlocked: AtomicBool,
     /// The change logs, if the change stream is enabled.
     pub(crate) change_logs: Option<ChangeLogs>,
     /// The readers of the shards. Empty without `shared_reads`.

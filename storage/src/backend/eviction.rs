@@ -28,6 +28,11 @@ pub enum Eviction {
 }
 
 impl Eviction {
+    /// Returns true if the policy evicts only records with an expiry.
+    pub(crate) const fn is_volatile(self) -> bool {
+        !matches!(self, Self::Refuse | Self::Lfu | Self::Lru | Self::Random)
+    }
+
     /// All policies with their Redis names, in declaration order, which [`Self::name`] relies on.
     pub const NAMED: [(&str, Self); 8] = [
         ("noeviction", Self::Refuse),

@@ -227,7 +227,11 @@ pub trait Records {
     /// # Errors
     ///
     /// [`Error::Busy`] or [`Error::LogFailed`]. The store is unchanged.
-    fn admit_reserved(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+    fn admit_reserved(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
         self.admit(mutations, now)
     }
 
@@ -620,8 +624,13 @@ pub trait Keyspace {
     /// Resets the counters that are documented as "since the last reset".
     fn reset_stats(&mut self);
 
-    /// Changes the memory limit and the eviction policy, effective from the next write.
+    /// Changes the memory limit and the eviction policy, effective from the next write. A store above
+    /// a lowered limit should evict in the background. The [budget](crate::budget) of the node calls this
+    /// many times per second, so a small change must be cheap.
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction);
+
+    /// Changes the size of the cache of a store on disk, in bytes. It is called as often.
+    fn set_cache_limit(&mut self, _cache_bytes_max: u64) {}
 }
 
 /// The store of one shard: the combination of all four sub-traits.

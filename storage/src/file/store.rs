@@ -617,12 +617,17 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.counters = Stats::default();
     }
 
-    fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
-        self.evictor.configure(memory_bytes_max, eviction);
-        self.memory_bytes_max = memory_bytes_max;
+    fn set_cache_limit(&mut self, cache_bytes_max: u64) {
+        self.cache_bytes_max = cache_bytes_max;
         // The cache gets at most half, which leaves the rest to the index.
-        let half = memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
-        self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
+        let half = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
+        self.cache.set_memory_limit(Some(cache_bytes_max.min(half)), Eviction::Lfu);
+    }
+
+    fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
+        self.evictor.configure(memory_bytes_max, eviction, self.index.live_bytes());
+        self.memory_bytes_max = memory_bytes_max;
+        self.set_cache_limit(self.cache_bytes_max);
         self.deltas.memory_bytes_max = memory_bytes_max.map(|bytes| bytes / 16);
         self.is_reclaiming_memory = true;
     }

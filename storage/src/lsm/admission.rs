@@ -10,13 +10,26 @@ use crate::backend::{Error, Reservation};
 use crate::memory::check_size;
 
 /// Returns the disk space for a value. It is written to the journal and to a table, and may be compacted.
-pub(super) const fn value_bytes(value: &[u8]) -> usize { 3 * value.len() }
+pub(super) const fn value_bytes(value: &[u8]) -> usize {
+    3 * value.len()
+}
 
 /// Returns the disk space for the values of a batch, or `None` if it only deletes.
 fn value_space(mutations: &[(Token, Mutation<'_>)]) -> Option<usize> {
     // A marker is needed by a transaction that deletes too.
     let values = mutations.iter().filter(|(_, it)| !is_lane(it.key)).filter_map(|(_, it)| it.value);
     values.map(value_bytes).reduce(|sum, bytes| sum + bytes)
+}
+
+/// Returns the free space that a batch requires. Deletions may use the `reserved_bytes` too.
+pub(super) fn space_for(
+    mutations: &[(Token, Mutation<'_>)],
+    bytes_min: u64,
+    reserved_bytes: usize,
+) -> u64 {
+    value_space(mutations).map_or(DELETION_FREE_BYTES_MIN, |bytes| {
+        bytes_min.max(bytes as u64) + reserved_bytes as u64
+    })
 }
 
 impl LsmStorage {
@@ -46,10 +59,7 @@ impl LsmStorage {
         mutations: &[(Token, Mutation<'_>)],
         free_bytes_min: u64,
     ) -> Result<(), Error> {
-        self.check_space(match value_space(mutations) {
-            Some(bytes) => free_bytes_min.max(bytes as u64) + self.reservations.bytes() as u64,
-            None => DELETION_FREE_BYTES_MIN,
-        })
+        self.check_space(space_for(mutations, free_bytes_min, self.reservations.bytes()))
     }
 
     /// Like [`Self::check_batch`], but keeps the space.

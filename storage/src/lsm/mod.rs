@@ -65,9 +65,7 @@ use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
-use self::threads::{
-    Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
-};
+use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
 use self::trees::{DiskUsage, Trees};
 use self::undo::Undo;
 use crate::backend::{
@@ -105,6 +103,7 @@ pub(crate) struct LsmStorage {
     tombstones: Tombstones,
     durability: Durability,
     cache_bytes_max: u64,
+    block_cache_bytes: u64,
     memory_bytes_max: Option<u64>,
     resident: ResidentSet,
     /// Recently used records that are also in the trees.
@@ -212,10 +211,8 @@ impl LsmStorage {
         let record_cache_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         // The size of the block cache is fixed when the trees are opened.
         let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
-        let trees = threads::open_trees(
-            &directory,
-            (disk.cache_bytes_max - record_cache_bytes).min(allowed_bytes),
-        )?;
+        let block_cache_bytes = (disk.cache_bytes_max - record_cache_bytes).min(allowed_bytes);
+        let trees = threads::open_trees(&directory, block_cache_bytes)?;
         let state = trees.read_state()?.unwrap_or_default();
         if state.is_clearing {
             trees.clear()?;
@@ -240,6 +237,7 @@ impl LsmStorage {
             tombstones: options.tombstones,
             durability: disk.durability,
             cache_bytes_max: record_cache_bytes,
+            block_cache_bytes,
             memory_bytes_max: None,
             resident: ResidentSet::default(),
             cache: MemoryStorage::new_cache(options, record_cache_bytes),

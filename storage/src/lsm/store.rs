@@ -20,14 +20,14 @@ use super::threads::{
     CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
     ReadRequest,
 };
-use super::{LsmStorage, PendingBatch, Sample, cache_entry};
+use super::{LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, Sample, cache_entry};
 use crate::backend::shared::{ReadGate, SharedTable};
-use crate::memory::check_size;
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
     LogPosition, LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records,
     Replicable, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
 };
+use crate::memory::check_size;
 
 /// Maximum number of records read for one ticket. The limit is a count because record sizes are
 /// unknown until they are read.
@@ -584,6 +584,13 @@ impl Keyspace for LsmStorage {
 
     fn reset_stats(&mut self) {
         self.counters = Stats::default();
+    }
+
+    fn set_cache_limit(&mut self, bytes: u64) {
+        // The block cache cannot be resized, so the record cache takes the difference.
+        self.cache_bytes_max =
+            bytes.saturating_sub(self.block_cache_bytes).max(bytes / RECORD_CACHE_DIVISOR);
+        self.set_memory_limit(self.memory_bytes_max, Eviction::Refuse);
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, _: Eviction) {

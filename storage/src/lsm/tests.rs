@@ -410,7 +410,9 @@ fn range_omits_keys_pending_removal() {
 #[test]
 fn large_batch_requires_more_free_space() {
     let value = vec![0; 1 << 20];
-    let space = |count| space_for(std::iter::repeat_n(Some(&value[..]), count), 512 << 20) >> 20;
+    let write = (Token::MIN, Mutation::new(b"key", Some(&value), Version::ZERO));
+    assert_eq!(admission::space_for(&[write], 512 << 20, 8 << 20), 520 << 20);
+    let space = |count| admission::space_for(&vec![write; count], 512 << 20, 0) >> 20;
     assert_eq!([0, 1, 1_000].map(space), [4, 512, 3_000]);
 }
 

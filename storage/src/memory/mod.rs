@@ -38,7 +38,7 @@ use gridkv_cluster::{
 
 #[cfg(feature = "file")]
 pub(crate) use self::eviction::{
-    SAMPLE_LEN, is_volatile,
+    SAMPLE_LEN,
     replica::{ALLOWANCE_BYTES, hard_limit},
 };
 use self::previous::PreviousRecords;
@@ -466,6 +466,7 @@ impl Log for MemoryStorage {
     fn tick(&mut self, _: Instant) {
         self.reclaim_in_background();
         self.evict_for_waiter();
+        self.shrink();
     }
 
     fn next_tick_at(&self) -> Option<Instant> {
@@ -607,6 +608,7 @@ impl Keyspace for MemoryStorage {
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
+        self.waiters.swept_at = now;
         self.table.end_epoch();
         self.previous.iter_mut().for_each(|it| it.table.end_epoch());
         self.table.collect();
@@ -671,6 +673,7 @@ impl Keyspace for MemoryStorage {
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
+        self.waiters.is_shrinking |= memory_bytes_max.is_some_and(|it| it < self.memory_bytes());
         self.memory_bytes_max = memory_bytes_max;
         self.eviction = eviction;
         let is_lfu = matches!(eviction, Eviction::Lfu | Eviction::VolatileLfu);

@@ -48,6 +48,7 @@ use crate::backend::{
     Applied, Durability, Error, HeadKey, LogPosition, Observer, Patch, ReadError, Reporting,
     Reserve, Step, Storage, StoreEvent, Ticket,
 };
+use crate::budget::Lease;
 use crate::changes::ChangeLog;
 
 /// A reply to a coordinator.
@@ -120,6 +121,7 @@ impl<S> ReplicaStore<S> {
                 observer: None,
                 databases,
                 heads: DeltaHeads::default(),
+                lease: Lease::default(),
             },
             rejected_bytes: None,
         }
@@ -135,6 +137,19 @@ impl<S> ReplicaStore<S> {
     #[inline]
     pub fn store_mut(&mut self) -> &mut dyn Storage {
         &mut *self.store
+    }
+
+    /// Returns the store's part of the node's memory.
+    #[inline]
+    pub const fn lease(&self) -> &Lease {
+        &self.consumers.lease
+    }
+
+    /// Returns the lease with its store. Single writes are charged to it here, but the caller must
+    /// charge a batch before it is admitted.
+    #[inline]
+    pub fn lease_mut(&mut self) -> (&mut Lease, &mut dyn Storage) {
+        (&mut self.consumers.lease, &mut *self.store)
     }
 
     /// Returns the counts of the numbered databases. They miss any write through

@@ -10,6 +10,7 @@ use gridkv_cluster::{Mutation, Token, Version, WallTime};
 use super::Databases;
 use super::heads::DeltaHeads;
 use crate::backend::{self, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket};
+use crate::budget::Lease;
 use crate::changes::ChangeLog;
 
 /// What the store must wait for before a message can be processed.
@@ -28,6 +29,7 @@ pub(super) struct ChangeConsumers {
     pub(super) observer: Option<Observer>,
     pub(super) databases: Rc<Databases>,
     pub(super) heads: DeltaHeads,
+    pub(super) lease: Lease,
 }
 
 #[inline]
@@ -54,6 +56,7 @@ impl ChangeConsumers {
         apply: impl FnOnce(&mut dyn Storage) -> Result<backend::Applied, Error>,
     ) -> Result<backend::Applied, Error> {
         self.heads.before_write(store, token, mutation.version)?;
+        self.lease.charge(store, once(mutation), 0);
         self.databases.track(store, once((token, mutation.key)), |store| {
             let result = apply(store);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
@@ -122,6 +125,7 @@ impl RecordStore for StoreView<'_> {
         token: Token,
         key: &'a [u8],
     ) -> Result<Option<Mutation<'a>>, RecordError> {
+        self.consumers.lease.on_replica_read();
         self.store.accepted(token, key).record(key).map_err(|OnDisk| {
             *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
             RecordError::Busy

@@ -260,8 +260,9 @@ def stopping_node_answers_what_it_executed(cluster):
 @check(nodes=[1], storage=["file"], durability=["commit", "interval:20ms"])
 def transactions_are_isolated_and_whole(cluster, durability):
     """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. At every durability, a crash or
-    a snapshot keeps either all of its writes or none, as for a script, `MSET`, `RENAME`, `MOVE` or `LMOVE`. If a core
-    stops or a disk fails or fills up during the commit, this holds only for each shard.
+    a snapshot keeps either all of its writes or none, as for a script, `MSET`, `RENAME`, `MOVE` or `LMOVE`. A full
+    disk rejects it as a whole. Only without `commit` durability can a failed disk or a stopped core expose a part
+    of it, until the restart.
     """
     (node,) = cluster.start(cores=CORES, shards=4, durability=durability)
     keys = [f"{{{tag}}}{i}" for tag in "abcdef" for i in range(4)]

@@ -51,6 +51,7 @@ mod phases;
 pub mod properties;
 pub mod report;
 pub mod scale;
+mod scarcity;
 pub mod schedules;
 #[cfg(test)]
 mod seeds;

@@ -2,6 +2,7 @@
 //! it belongs to another node.
 
 mod absence;
+mod budgets;
 mod cold;
 mod data_directory;
 mod data_ring;

@@ -29,7 +29,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "built_in",
             "contract file lsm",
             "replica",
-            "changes memory registry",
+            "budget changes memory registry",
             "table",
             "backend directory",
             "arena atomic_file disk lfu sync_log",

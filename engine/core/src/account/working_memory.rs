@@ -5,7 +5,7 @@
 //! each hold a part of it and wait for the rest. A request therefore takes its memory from
 //!
 //! 1. its *allowance*, for which it accesses nothing that other cores use,
-//! 2. the node's *pool*, in units of the same size, as far as that needs no waiting, and then
+//! 2. the node's *pool*, in units of at least that size, as far as that needs no waiting, and then
 //! 3. the *overdraft*, which one request at a time holds, in the order of arrival. Only the
 //!    [limits](super::RequestLimits) of a single request apply to it.
 //!
@@ -236,7 +236,11 @@ impl Grant {
     #[cold]
     fn borrow(&mut self, lacking_bytes: usize, on_shortage: OnShortage, budget: &WorkBudget) {
         let WorkingLimits { allowance_bytes, pool_bytes } = budget.limits().get().working;
-        let bytes = lacking_bytes.checked_next_multiple_of(allowance_bytes).unwrap_or(usize::MAX);
+        // The units grow, so that a large request takes the lock only a few times.
+        let bytes = lacking_bytes
+            .max(self.pooled_bytes / 4)
+            .checked_next_multiple_of(allowance_bytes)
+            .unwrap_or(usize::MAX);
         let memory = self.memory.get_or_insert_with(|| budget.working_memory().borrow().clone());
         let mut ledger = memory.ledger();
         if bytes <= pool_bytes.saturating_sub(ledger.pooled_bytes) {

@@ -21,6 +21,7 @@ use smallvec::SmallVec;
 
 use super::Core;
 use super::disk_queue::{QueueId, QueuedWork};
+use super::stalls::{Awaited, StallTimer, StuckWork};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::exec::job::Access;
@@ -79,6 +80,9 @@ struct Branch {
     tickets: Vec<Wait>,
     holds: DurablePoints,
     failure: Option<Failure>,
+    /// What its latest tickets were for.
+    awaited: Awaited,
+    stall: StallTimer,
 }
 
 impl Branch {
@@ -102,6 +106,8 @@ impl Branch {
             tickets: Vec::new(),
             holds: DurablePoints::new(),
             failure: None,
+            awaited: Awaited::Lock,
+            stall: StallTimer::default(),
         })
     }
 }
@@ -193,6 +199,17 @@ impl Branches {
                 self.runnable.push_back(id);
             }
         }
+    }
+
+    /// Returns the branches that make no progress. One that only holds locks is not among them, because
+    /// its transaction may be running on another core.
+    pub(super) fn stuck(&mut self, now: Instant) -> impl Iterator<Item = StuckWork> {
+        let active = self.by_id.values_mut().filter(|it| it.state != BranchState::Locked);
+        active.filter_map(move |branch| {
+            let awaited =
+                if branch.state == BranchState::Reporting { Awaited::Disk } else { branch.awaited };
+            Some(StuckWork { name: "a transaction", awaited, waited: branch.stall.check(now)? })
+        })
     }
 
     /// Permanently blocks every branch that would still access the stores.
@@ -377,6 +394,8 @@ impl Core {
                 break;
             }
             self.shards.discard_waits();
+            branch.stall.on_progress();
+            branch.awaited = Awaited::Core;
             let is_preparing = matches!(next, Ok(BranchState::Preparing | BranchState::Prepared));
             if let Some(to) = branch.coordinator.take_if(|_| !is_preparing) {
                 let commit = std::mem::take(&mut branch.commit);
@@ -568,6 +587,10 @@ impl Core {
     /// loop iteration.
     fn pause_branch(&mut self, id: BranchId, branch: &mut Branch) {
         let waits = self.shards.take_next_waits(&mut branch.tickets);
+        match Awaited::of(&waits) {
+            Some(awaited) => branch.awaited = awaited,
+            None => branch.stall.on_progress(),
+        }
         if waits.is_empty() {
             // A branch that only waits for another one must not keep the iteration from ending.
             self.budget().add(WorkBudget::REQUEST);

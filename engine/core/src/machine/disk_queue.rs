@@ -17,10 +17,10 @@
 //! - An entry owns its bytes, which are accounted for while it waits.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use gridkv_cluster::{Instant, Token};
 
+use super::stalls::{Awaited, StallTimer, StuckWork};
 use crate::account::Account;
 use crate::error::Error;
 use crate::exec::attempt::Attempt;
@@ -31,10 +31,6 @@ use crate::wait::{Wait, Waits};
 
 /// While this many entries are queued, no new work is started, however small.
 const ENTRY_COUNT_MAX: usize = 16 << 10;
-/// Work that has waited this long is reported as stuck.
-const STUCK_THRESHOLD: Duration = Duration::from_secs(10);
-/// Interval between checks for stuck work.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that can be retried.
 pub(crate) enum QueuedWork {
@@ -91,25 +87,9 @@ pub(crate) struct QueueEntry {
     pub(crate) error: Option<Error>,
     /// The number of tickets that are not ready.
     pending_ticket_count: usize,
-    /// The time of the first check that found the entry waiting for tickets.
-    first_seen_at: Option<Instant>,
-    is_reported: bool,
-}
-
-impl QueueEntry {
-    fn stuck(&self, now: Instant) -> Option<StuckWork> {
-        let waited = now.saturating_since(self.first_seen_at?);
-        (waited >= STUCK_THRESHOLD).then(|| StuckWork { name: self.work.name(), waited })
-    }
-}
-
-/// Work that has waited for the disk for a long time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StuckWork {
-    /// The command name, or the kind of work.
-    pub name: &'static str,
-    /// The time spent waiting, at least ten seconds.
-    pub waited: Duration,
+    /// What its tickets are for.
+    awaited: Awaited,
+    stall: StallTimer,
 }
 
 /// The waiting work of one core.
@@ -119,7 +99,6 @@ pub(crate) struct DiskQueue {
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
     tickets: BTreeMap<Wait, QueueId>,
     last_keyless_id: u64,
-    next_check_at: Instant,
     len: usize,
     bytes: usize,
     bytes_max: usize,
@@ -168,8 +147,8 @@ impl DiskQueue {
             tickets: Vec::new(),
             error: None,
             pending_ticket_count: 0,
-            first_seen_at: None,
-            is_reported: false,
+            awaited: Awaited::Lock,
+            stall: StallTimer::default(),
         };
         self.register(id, &mut entry, waits).push_back(entry);
     }
@@ -191,7 +170,10 @@ impl DiskQueue {
         self.bytes += entry.work.memory_bytes();
         self.account.add(entry.work.uncharged_bytes());
         entry.pending_ticket_count = waits.len();
-        entry.first_seen_at.take_if(|_| waits.iter().any(Wait::is_pause));
+        match Awaited::of(&waits) {
+            Some(awaited) => entry.awaited = awaited,
+            None => entry.stall.on_progress(),
+        }
         for wait in waits {
             let previous = self.tickets.insert(wait, id);
             assert!(previous.is_none(), "a ticket is issued only once");
@@ -230,25 +212,19 @@ impl DiskQueue {
         Some(entry)
     }
 
-    /// Returns the work that has become stuck since the last call. Checks at most once per second.
-    pub(crate) fn poll_stuck(&mut self, now: Instant) -> Vec<StuckWork> {
-        if self.len == 0 || now < self.next_check_at {
-            return Vec::new();
-        }
-        self.next_check_at = now + CHECK_INTERVAL;
-        let report = |entry: &mut QueueEntry| {
-            entry.first_seen_at.get_or_insert(now);
-            let stuck = entry.stuck(now)?;
-            let was_reported = std::mem::replace(&mut entry.is_reported, true);
-            (!was_reported).then_some(stuck)
-        };
-        let heads = self.queues.values_mut().map(|queue| &mut queue[0]);
-        heads.filter(|entry| entry.pending_ticket_count > 0).filter_map(report).collect()
+    /// Returns true if any work waits for its store.
+    pub(super) fn is_waiting_for_disk(&self) -> bool {
+        self.tickets.keys().any(|wait| !wait.is_pause())
     }
 
-    /// Returns all stuck work.
-    pub(crate) fn stuck(&self, now: Instant) -> Vec<StuckWork> {
-        self.queues.values().filter_map(|queue| queue[0].stuck(now)).collect()
+    /// Returns the first entries of the queues that make no progress. Branches measure their own.
+    pub(super) fn stuck(&mut self, now: Instant) -> impl Iterator<Item = StuckWork> {
+        let heads = self.queues.values_mut().map(|queue| &mut queue[0]);
+        heads.filter(|it| !matches!(it.work, QueuedWork::Branch(..))).filter_map(move |entry| {
+            let awaited =
+                if entry.pending_ticket_count > 0 { entry.awaited } else { Awaited::Lock };
+            Some(StuckWork { name: entry.work.name(), awaited, waited: entry.stall.check(now)? })
+        })
     }
 }
 
@@ -293,16 +269,5 @@ mod tests {
         let order = std::iter::from_fn(|| queue.pop(id, |_| true)).map(|it| it.work.access());
         assert_eq!(order.collect::<Vec<_>>(), [Access::Read, Access::Write]);
         assert!(!queue.contains(token));
-    }
-
-    #[test]
-    fn long_wait_is_reported_once() {
-        let mut queue = queue_with(None, &[1]);
-        let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
-        assert_eq!(queue.poll_stuck(at(0)), []);
-        assert_eq!((queue.poll_stuck(at(9)), queue.stuck(at(9))), (vec![], vec![]));
-        let stuck = StuckWork { name: "a transaction", waited: Duration::from_secs(12) };
-        assert_eq!(queue.poll_stuck(at(12)), [stuck]);
-        assert_eq!((queue.poll_stuck(at(14)), queue.stuck(at(12))), (vec![], vec![stuck]));
     }
 }

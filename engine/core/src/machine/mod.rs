@@ -4,12 +4,13 @@ pub mod affinity;
 mod branches;
 mod commit_queue;
 pub mod core_forwarding;
-pub mod disk_queue;
+mod disk_queue;
 mod lent;
 #[cfg(test)]
 mod recovery_tests;
 mod requests;
 mod slot_order;
+pub mod stalls;
 mod sweep;
 #[cfg(test)]
 mod task_tests;
@@ -28,8 +29,9 @@ use gridkv_storage::shared::{ReadGate, SharedReader};
 use self::branches::Branches;
 use self::commit_queue::CommitQueue;
 use self::core_forwarding::{CoreLinks, Mail};
-use self::disk_queue::{DiskQueue, StuckWork};
+use self::disk_queue::DiskQueue;
 use self::slot_order::SlotOrder;
+use self::stalls::StallWatch;
 use self::sweep::Sweep;
 use self::transactions::Transactions;
 use crate::account::{Account, WorkBudget};
@@ -119,6 +121,7 @@ pub struct Core {
     transactions: Transactions,
     branches: Branches,
     sweep: Sweep,
+    stall_watch: StallWatch,
     /// The bytes of pending requests that were copied out of their input buffers.
     request_memory: Account,
     /// The bytes of accepted requests that the driver has yet to pass to the core.
@@ -140,6 +143,7 @@ impl Core {
         Self {
             replication: setup.replication.map(replicate),
             sweep: Sweep::new(&shards),
+            stall_watch: StallWatch::default(),
             shards,
             id,
             links: CoreLinks::new(id, setup.layout.core_count),
@@ -194,10 +198,7 @@ impl Core {
         }
         has_run |= self.advance_transactions();
         has_run |= self.run_parked();
-        for StuckWork { name, waited } in self.disk_queue.poll_stuck(now.at) {
-            let core = self.id;
-            tracing::warn!(core, name, ?waited, "a request is still waiting for the disk");
-        }
+        self.watch_stalls(now.at);
         if has_run {
             // Submit new writes to the disk now instead of at the next event.
             self.shards.tick(now.at);
@@ -372,10 +373,5 @@ impl Core {
             log: self.commit_queue.owned_reply_count(),
             replicas: self.replication.as_ref().map_or(0, |it| it.request_count()),
         }
-    }
-
-    /// Returns the work that has waited for the disk for a long time.
-    pub fn stuck_work(&self, now: Instant) -> Vec<StuckWork> {
-        self.disk_queue.stuck(now)
     }
 }

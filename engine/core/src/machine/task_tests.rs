@@ -6,9 +6,10 @@ use gridkv_cluster::Now;
 use gridkv_storage::disk::SimulatedDisk;
 
 use super::recovery_tests::{after_crash, disks, pair_on};
+use super::stalls::Awaited;
 use super::tests::{NOW, Pair};
 use crate::account::RequestLimits;
-use crate::account::working_memory::WorkingLimits;
+use crate::account::working_memory::{Grant, OnShortage, WorkingLimits};
 use crate::shard::view::TaskLimits;
 
 fn probe_count(name: &str) -> u64 {
@@ -167,4 +168,37 @@ fn script_sees_one_time_for_expiry() {
     pair.cores[0].shards.set_now(now + Duration::from_millis(3));
     pair.send("STRLEN b");
     assert_eq!(pair.replies[102], ":1");
+}
+
+/// Runs core 0 alone for these seconds. Returns what its oldest request waits for, if it seems deadlocked.
+fn deadlock_after(pair: &mut Pair, seconds: std::ops::Range<u64>) -> Option<Awaited> {
+    for second in seconds {
+        pair.cores[0].run_iteration(Now::new(NOW.at + Duration::from_secs(second), NOW.wall));
+    }
+    let stalls = pair.cores[0].stalls();
+    stalls.oldest.filter(|_| !stalls.is_working).map(|it| it.awaited)
+}
+
+#[test]
+fn wait_for_a_lock_is_reported() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["INCR a", "INCR b"]);
+    pair.send("GET b");
+    assert_eq!(deadlock_after(&mut pair, 0..10), None);
+    assert_eq!(deadlock_after(&mut pair, 10..12), Some(Awaited::Lock));
+    pair.run_until_idle();
+    assert_eq!(deadlock_after(&mut pair, 12..13), None);
+}
+
+#[test]
+fn wait_for_memory_is_reported() {
+    let mut pair = Pair::new(None);
+    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0 };
+    pair.cores[0].budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
+    let mut holder = Grant::default();
+    assert!(holder.cover(100, OnShortage::Wait, pair.cores[0].budget()));
+    pair.exec(&["INCR b"]);
+    assert_eq!(deadlock_after(&mut pair, 0..15), Some(Awaited::Capacity));
+    drop(holder);
+    assert_eq!(deadlock_after(&mut pair, 15..20), None);
 }

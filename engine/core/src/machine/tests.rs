@@ -102,6 +102,16 @@ pub(super) struct Pair {
 
 impl Pair {
     pub(super) fn new(disk_of_first: Option<&SimulatedDisk>) -> Self {
+        let memory_budget = Arc::default();
+        let core = |id, disk| {
+            let memory_budget = Arc::clone(&memory_budget);
+            core_with(
+                id,
+                disk,
+                ShardOptions { memory_budget, ..ShardOptions::new(token_key(), 1 << 20) },
+                0,
+            )
+        };
         Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
     }
 

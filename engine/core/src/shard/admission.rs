@@ -45,7 +45,8 @@ impl Store {
         mutations: &[(Token, Mutation<'_>)],
         role: Role,
     ) -> Result<(), StoreError> {
-        let store = self.shard.replica.store_mut();
+        let (lease, store) = self.shard.replica.lease_mut();
+        lease.charge(store, mutations.iter().map(|(_, mutation)| mutation), 0);
         match store.admit(mutations, self.shard.now) {
             Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
                 if role == Role::Consumer =>
@@ -86,7 +87,8 @@ impl Store {
             return Ok(Reservation::default());
         }
         self.shard.check_writable()?;
-        let store = self.shard.replica.store_mut();
+        let (lease, store) = self.shard.replica.lease_mut();
+        lease.charge(store, mutations.iter().map(|(_, mutation)| mutation), 0);
         let reserved = match store.reserve(mutations, false, self.shard.now) {
             Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
                 if role == Role::Consumer =>

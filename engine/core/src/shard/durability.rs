@@ -22,6 +22,9 @@ impl Shard {
     /// Lets the store handle completed disk operations and start new ones.
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
+        if self.replica.lease().is_due(now) {
+            self.renew_lease(now);
+        }
         self.replica.store_mut().tick(now);
         self.pauses.tick(now, &self.budget);
         if self.has_log {

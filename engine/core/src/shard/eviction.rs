@@ -50,7 +50,7 @@ pub(crate) struct Victim {
 impl Shard {
     /// Returns the bytes by which the shard exceeds its limit, apart from pages that are being deleted.
     pub(crate) fn excess_bytes(&self) -> u64 {
-        let charge = self.replica.store().charged_bytes().zip(self.memory_limit);
+        let charge = self.replica.store().charged_bytes().zip(self.memory_limit());
         let excess = charge.map_or(0, |(bytes, (limit, _))| bytes.saturating_sub(limit));
         excess.saturating_sub(self.owners.orphan_bytes())
     }
@@ -59,7 +59,7 @@ impl Shard {
         let kept = self.token_key.token(KEYSPACES_KEY.as_bytes());
         let excluded = &|token| token == kept || excluded(token);
         // On disk, a key frees only its share of the index.
-        let limit = self.memory_limit.filter(|_| self.has_log);
+        let limit = self.memory_limit().filter(|_| self.has_log);
         let share =
             limit.map(|(bytes, _)| bytes.div_ceil(self.replica.store().stats().key_count.max(1)));
         let mutation @ Mutation { key, version, .. } =

@@ -36,8 +36,9 @@ use bytes::Bytes;
 use gridkv_cluster::{
     HybridClock, Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, WallTime,
 };
+use gridkv_storage::budget::{Lease, MemoryBudget};
 use gridkv_storage::replica::ReplicaStore;
-use gridkv_storage::{Durability, Eviction, LogPosition, Lookup, Stats, Storage};
+use gridkv_storage::{Durability, LogPosition, Lookup, Stats, Storage};
 
 pub(crate) use self::admission::Role;
 pub(crate) use self::databases::CURSOR_OMITTED_BITS;
@@ -83,8 +84,6 @@ pub struct Shard {
     clock: HybridClock,
     pub(crate) now: WallTime,
     value_bytes_max: usize,
-    /// The store's memory limit in bytes and its eviction policy, if it has a limit.
-    memory_limit: Option<(u64, Eviction)>,
     pub(crate) evictions: eviction::Evictions,
     /// The length of the longest value ever written to the node, unless all were small.
     longest_value: Arc<AtomicUsize>,
@@ -133,6 +132,8 @@ pub struct ShardOptions {
     pub changed_keys: Rc<ChangedKeys>,
     /// Orders the node's transactions over several logs.
     pub sequencer: Arc<sequencer::Sequencer>,
+    /// Divides the memory limit and the cache among the shards.
+    pub memory_budget: Arc<MemoryBudget>,
 }
 
 impl std::fmt::Debug for Shard {
@@ -151,6 +152,7 @@ impl ShardOptions {
             longest_value: Arc::default(),
             changed_keys: Rc::default(),
             sequencer: Arc::default(),
+            memory_budget: Arc::default(),
         }
     }
 }
@@ -170,6 +172,7 @@ impl Shard {
             longest_value,
             changed_keys,
             sequencer,
+            memory_budget,
         } = options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
@@ -182,7 +185,6 @@ impl Shard {
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
             value_bytes_max,
-            memory_limit: None,
             evictions: eviction::Evictions::default(),
             longest_value,
             budget,
@@ -206,6 +208,7 @@ impl Shard {
             reporting: gridkv_storage::Reporting::Nothing,
             replica: ReplicaStore::new(storage, durability),
         };
+        *shard.replica.lease_mut().0 = Lease::new(memory_budget, index, shard_count);
         shard.reporting = shard.observe(|_| {});
         shard
     }
@@ -271,14 +274,6 @@ impl Shard {
         self.evictions.count = 0;
     }
 
-    /// Limits the shard to its share of the node's memory, in bytes.
-    pub fn set_memory_limit(&mut self, node_bytes_max: Option<u64>, eviction: Eviction) {
-        let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.shard_count));
-        self.memory_limit = shard_bytes_max.map(|bytes| (bytes, eviction));
-        self.replica.store_mut().set_memory_limit(shard_bytes_max, eviction);
-        self.evictions.configure(self.replica.store().charged_bytes().map(|_| eviction));
-    }
-
     /// See [`gridkv_storage::Records::offer`].
     pub(crate) fn offer(&mut self, buffer: Option<Bytes>) {
         self.replica.store_mut().offer(buffer);
@@ -300,9 +295,5 @@ impl Shard {
             mutations.push((write.token, write.mutation(self.clock.tick(self.now))));
         }
         mutations
-    }
-
-    pub(crate) const fn has_memory_limit(&self) -> bool {
-        self.memory_limit.is_some()
     }
 }

@@ -224,7 +224,13 @@ impl Store {
         is_consumer: bool,
     ) -> Result<i64, RecordError> {
         let now = self.shard.now;
-        let admitted = self.shard.replica.store_mut().admit_growth(part, earlier, is_consumer, now);
+        let (lease, store) = self.shard.replica.lease_mut();
+        lease.charge(
+            store,
+            part.iter().map(|(_, mutation)| mutation),
+            earlier.try_into().unwrap_or(0),
+        );
+        let admitted = store.admit_growth(part, earlier, is_consumer, now);
         admitted.map_err(|error| self.on_replica_error(error))
     }
 

@@ -14,7 +14,7 @@ use gridkv_core::shard::indexes::{IndexOptions, RemovalListener};
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
-use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
+use gridkv_storage::{Eviction, Options, Registry, Reporting, Storage, Tombstones};
 
 use crate::clock::SystemClock;
 use crate::config::RuntimeKind;
@@ -109,6 +109,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         value_bytes_max: config.max_value,
         longest_value: Arc::clone(&node.longest_value),
         sequencer: Arc::clone(&node.sequencer),
+        memory_budget: Arc::clone(&node.memory_budget),
         changed_keys: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
     };
     let mut core = Core::new(CoreSetup {
@@ -128,9 +129,8 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         node.recovered_bytes.fetch_add(replication.slot_bytes() as u64, Ordering::Relaxed);
     });
     for shard in core.shards.iter_mut() {
-        if config.max_memory.is_some() {
-            shard.set_memory_limit(config.max_memory, config.eviction);
-        }
+        shard.set_memory_limit(config.max_memory, config.eviction);
+        shard.set_cache_limit(config.cache_bytes());
         node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
         if let (Some(change_logs), Some(bytes)) = (&node.change_logs, config.change_log) {
             shard.set_change_log(change_logs.open(shard.index(), bytes));
@@ -185,7 +185,8 @@ fn open_store(
         token_key: node.token_keys.current().clone(),
         disk: data.filter(|_| config.is_on_disk()).map(|data| data.disk_options(config, index, io)),
         memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(shard_count)),
-        eviction: config.eviction,
+        // The shard may have borrowed more than an equal share. It gets its policy with its lease.
+        eviction: Eviction::Refuse,
         tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
         seed: node.start_time.as_millis() ^ u64::from(index),
     };

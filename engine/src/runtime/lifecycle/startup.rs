@@ -183,6 +183,8 @@ impl CoreThreads {
             run_id: run_id(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
+            memory_budget: Arc::default(),
+            is_deadlocked: AtomicBool::default(),
             sequencer: Arc::default(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             shared_readers: vec![OnceLock::new(); reader_count],

@@ -1,7 +1,8 @@
 //! The endpoints of the admin port. Each blocks its thread until the cores have replied.
 
-use std::fmt::Display;
 use std::sync::atomic::Ordering;
+
+use std::fmt::Display;
 
 use futures_lite::future::block_on;
 use gridkv_core::error::Error;
@@ -48,6 +49,9 @@ pub(super) fn get(target: &str, handle: &Handle) -> Result<Response, Error> {
         "/status" => serde_json::to_string(&block_on(Overview::collect(handle))?)
             .map_or_else(Response::unavailable, |json| Response::line(200, json)),
         "/healthz" => match handle.stopped_cores().as_slice() {
+            [] if handle.node().is_deadlocked.load(Ordering::Relaxed) => {
+                Response::unavailable("requests make no progress; see /readyz")
+            }
             [] => Response::line(200, "ok"),
             stopped => Response::unavailable(format!("stopped cores: {stopped:?}")),
         },

@@ -65,6 +65,7 @@ pub(super) fn redis_settings(
         ("slowlog-log-slower-than", threshold),
         ("slowlog-max-len", settings.slowlog_len.to_string()),
         ("timeout", settings.client_timeout.as_secs().to_string()),
+        ("cache", settings.cache_bytes().to_string()),
         ("request-memory", settings.text("request_memory").unwrap_or_default()),
         ("request-timeout", settings.text("request_timeout").unwrap_or_default()),
         ("script-timeout", settings.text("script_timeout").unwrap_or_default()),
@@ -101,6 +102,7 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
             };
             ("durability", durability.to_owned())
         }
+        "cache" => ("cache", from_redis_size(value)),
         "cluster-secret" => ("cluster_secret", value.to_owned()),
         "maxmemory" if value == "0" => ("max_memory", "none".to_owned()),
         "maxmemory" => ("max_memory", from_redis_size(value)),

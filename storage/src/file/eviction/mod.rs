@@ -31,7 +31,7 @@ use super::log::Priority;
 use super::reads::{Purpose, ReadRequest};
 use crate::backend::{Error, RemovalCause, StoreEvent, Tombstones};
 use crate::disk::Disk;
-use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit, is_volatile};
+use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit};
 
 /// Maximum number of victims whose keys are read together.
 const ROUND_LEN_MAX: u64 = 256;
@@ -59,7 +59,7 @@ impl<D: Disk> FileStorage<D> {
         let totals = self.index.totals();
         let count = match self.evictor.setting {
             None => 0,
-            Some((it, _)) if is_volatile(it) => {
+            Some((it, _)) if it.is_volatile() => {
                 totals.expiring_key_count - totals.expiring_hidden_count
             }
             Some(_) => totals.key_count - totals.hidden_count,

@@ -7,7 +7,6 @@ use gridkv_cluster::{Instant, Token, Version, WallTime};
 use super::history::History;
 use crate::backend::{Eviction, Ticket};
 use crate::file::index::{KeyId, RecordMeta};
-use crate::memory::is_volatile;
 
 /// The state of a store's eviction.
 #[derive(Default)]
@@ -15,6 +14,8 @@ pub(in crate::file) struct Evictor {
     /// The policy and the memory limit in bytes, if the store evicts.
     pub(super) setting: Option<(Eviction, u64)>,
     pub(super) history: History,
+    /// The limit for which the history was sized.
+    history_limit_bytes: u64,
     /// The victims whose keys are being read.
     pub(super) chosen: BTreeMap<KeyId, Victim>,
     pub(super) ready: Vec<(KeyId, Victim)>,
@@ -36,10 +37,23 @@ pub(super) struct Victim {
 }
 
 impl Evictor {
-    pub(in crate::file) fn configure(&mut self, limit_bytes: Option<u64>, policy: Eviction) {
-        let setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
-        if std::mem::replace(&mut self.setting, setting) != setting {
-            self.history = setting.map_or(History::None, |(_, bytes)| History::new(policy, bytes));
+    /// The history is kept, unless it is much too large for the limit or too small for `index_bytes`.
+    pub(in crate::file) fn configure(
+        &mut self,
+        limit_bytes: Option<u64>,
+        policy: Eviction,
+        index_bytes: u64,
+    ) {
+        let old_policy = self.setting.map(|(policy, _)| policy);
+        self.setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
+        let Some((_, bytes)) = self.setting else {
+            self.history = History::None;
+            return;
+        };
+        let is_outgrown = index_bytes.min(bytes / 2) > self.history_limit_bytes;
+        if old_policy != Some(policy) || is_outgrown || bytes < self.history_limit_bytes / 2 {
+            self.history = History::new(policy, bytes);
+            self.history_limit_bytes = bytes;
         }
     }
 
@@ -57,7 +71,7 @@ impl Evictor {
         let (policy, _) = self.setting.filter(|_| !meta.is_tombstone && !meta.is_hidden)?;
         match (policy, meta.expires_at) {
             (Eviction::VolatileTtl, Some(at)) => Some(at.as_millis()),
-            (_, None) if is_volatile(policy) => None,
+            (_, None) if policy.is_volatile() => None,
             _ => Some(self.history.rank(token, meta.version.timestamp.wall())),
         }
     }

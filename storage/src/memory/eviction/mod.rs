@@ -51,11 +51,6 @@ const WINDOW_DIVISOR: u64 = 10;
 /// Number of steps in which the window slides over its own length.
 const WINDOW_STEP_COUNT: usize = 8;
 
-/// Returns true if the policy evicts only records with an expiry.
-pub(crate) const fn is_volatile(eviction: Eviction) -> bool {
-    !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
-}
-
 /// The value of a record to the policy. The lowest rank is evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -107,6 +102,10 @@ pub(super) struct Waiters {
     last_ticket: u64,
     /// The number of ticks for which eviction waits for the caller to delete pages.
     pub(super) pause: u8,
+    /// True from a change of the limit until the store is within it, or cannot evict.
+    pub(super) is_shrinking: bool,
+    /// The time of the latest expiry sweep, which is that of evictions without a write.
+    pub(super) swept_at: WallTime,
 }
 
 struct Waiter {
@@ -119,7 +118,7 @@ struct Waiter {
 
 impl Waiters {
     pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.ready.is_empty() && self.pause == 0
+        self.queue.is_empty() && self.ready.is_empty() && self.pause == 0 && !self.is_shrinking
     }
 }
 
@@ -266,7 +265,7 @@ impl MemoryStorage {
     /// Returns the number of records that the policy may evict.
     pub(super) fn candidate_count(&self) -> u64 {
         let totals = self.table.totals();
-        if is_volatile(self.eviction) {
+        if self.eviction.is_volatile() {
             totals.volatile_key_count
         } else if self.is_cache {
             totals.key_count + totals.tombstone_count
@@ -310,6 +309,19 @@ impl MemoryStorage {
         }
     }
 
+    /// Evicts a batch of records after the limit was lowered.
+    #[inline]
+    pub(super) fn shrink(&mut self) {
+        if !self.waiters.is_shrinking {
+            return;
+        }
+        let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
+        self.waiters.is_shrinking = self.tombstones == Tombstones::Drop
+            && self.memory_bytes() > limit
+            && self.evict_to_fit(1, limit, &[], self.waiters.swept_at).is_err()
+            && self.can_free(1, &[]);
+    }
+
     /// Returns the bytes that the mutation adds to memory use; 0 if it does not enlarge the record.
     fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, slot: Option<SlotRef>) -> u64 {
         let new_bytes = Table::item_bytes(mutation);
@@ -341,7 +353,7 @@ impl MemoryStorage {
 
     fn is_candidate(&self, item: Item<'_>) -> bool {
         (self.is_cache || !item.is_tombstone())
-            && (!is_volatile(self.eviction) || item.key_expiry().is_some())
+            && (!self.eviction.is_volatile() || item.key_expiry().is_some())
             && (self.is_cache || !is_hidden(item.key()))
     }
 

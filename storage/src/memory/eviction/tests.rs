@@ -122,7 +122,7 @@ fn lru_keeps_records_that_were_read() {
 #[test]
 #[ignore = "slow"]
 fn volatile_policies_spare_records_without_expiry() {
-    for (name, eviction) in Eviction::NAMED.into_iter().filter(|(_, it)| is_volatile(*it)) {
+    for (name, eviction) in Eviction::NAMED.into_iter().filter(|(_, it)| it.is_volatile()) {
         assert_eq!(eviction.name(), name);
         let mut cache = Cache::new(4 << 20, eviction);
         cache.ttl = Some(Duration::from_secs(60));

@@ -6,14 +6,16 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::listing;
 use gridkv_core::commands::scan::{ScanCommand, StepRequest};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Job, JobResult};
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::{Transaction, Watch};
-use gridkv_core::exec::{Command, job};
+use gridkv_core::exec::{Command, Flag, job};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
@@ -78,6 +80,7 @@ impl Connection {
 
     /// Sends a pipeline of single-key requests, then waits for all replies.
     pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
+        self.wait_for_capacity().await;
         for parsed in lines.iter().map(|line| self.parse(line)) {
             let (command, args) = (parsed.command, parsed.args());
             let header = RequestHeader {
@@ -104,6 +107,7 @@ impl Connection {
 
     /// Sends a multi-key command.
     pub(super) async fn atomic(&self, line: &str) -> Value {
+        self.wait_for_capacity().await;
         let parsed = self.parse(line);
         let (command, args) = (parsed.command, parsed.args());
         self.send(|node, slot, out| {
@@ -120,6 +124,7 @@ impl Connection {
 
     /// Sends scripts as one transaction.
     pub(super) async fn merged(&self, lines: &[String]) -> Vec<Value> {
+        self.wait_for_capacity().await;
         let (mut transaction, mut first) = (Transaction::default(), None);
 
         for parsed in lines.iter().map(|line| self.parse(line)) {
@@ -135,10 +140,20 @@ impl Connection {
 
     /// Sends `MULTI`, the given commands, and `EXEC`.
     pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
+        self.wait_for_capacity().await;
         let mut transaction = Transaction::multi();
         transaction.watches = watches;
         for parsed in lines.iter().map(|line| self.parse(line)) {
-            transaction.push(parsed.command, parsed.command, &parsed.args());
+            if parsed.command.has(Flag::ListsKeys) {
+                listing::push(
+                    &mut transaction,
+                    Database::default(),
+                    parsed.command,
+                    &parsed.args(),
+                );
+            } else {
+                transaction.push(parsed.command, parsed.command, &parsed.args());
+            }
         }
         self.send(|node, slot, out| {
             let done = node.core(self.core).transact(transaction, slot)?;
@@ -199,6 +214,10 @@ impl Connection {
             Some(Some(hold)) => replies.hold(offset, hold, ()),
             Some(None) => {}
         }
+    }
+
+    async fn wait_for_capacity(&self) {
+        self.wait_for(|node| (!node.core(self.core).is_full()).then_some(())).await;
     }
 
     /// Waits for all outstanding replies.

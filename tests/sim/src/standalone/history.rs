@@ -74,24 +74,25 @@ pub(super) struct History {
     pub(super) layout: Layout,
     /// If set, any key may be evicted at any time.
     pub(super) evicts: bool,
-    /// True once a core has stopped, or a disk has filled up or failed.
-    has_failure: bool,
+    /// True once a core has stopped, on a node that has no logs to roll back.
+    has_stopped_core: bool,
     now: u64,
 }
 
 impl History {
     pub(super) const fn new(layout: Layout, evicts: bool) -> Self {
-        Self { operations: Vec::new(), layout, evicts, has_failure: false, now: 0 }
+        Self { operations: Vec::new(), layout, evicts, has_stopped_core: false, now: 0 }
     }
 
-    pub(super) const fn on_failure(&mut self) {
-        self.has_failure = true;
+    pub(super) const fn on_core_stopped(&mut self) {
+        self.has_stopped_core = true;
     }
 
-    /// Returns true if the operation may have been applied on only some shards. A crash alone can
-    /// do that only to a flush.
+    /// Returns true if the operation may have been applied on only some shards. With logs, that
+    /// can happen only to a flush.
     pub(super) fn may_be_partial(&self, operation: &Operation) -> bool {
-        operation.outcome == Outcome::Unknown && (self.has_failure || operation.keys.is_empty())
+        operation.outcome == Outcome::Unknown
+            && (self.has_stopped_core || operation.keys.is_empty())
     }
 
     /// Records the start of an operation and returns its number.

@@ -44,11 +44,13 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 }
 
 fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
+    drop(gridkv_cluster::probe::take());
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
     // Restart so that the records on disk are no longer cached.
     node.borrow_mut().restart();
     properties::work_is_bounded(node);
+    node.borrow_mut().limit_disks();
     for _ in 0..options.lifetime_count {
         node.borrow_mut().start_faults();
         serve(node, options.client_count, workload::run_client);
@@ -57,6 +59,9 @@ fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
     }
     let node = &mut *node.borrow_mut();
     properties::check(&node.history, &mut node.report);
+    for (name, count) in gridkv_cluster::probe::take() {
+        node.report.add(&format!("probe: {name}"), count);
+    }
     fanout::run(seed, &mut node.report);
     RunSummary { hash: node.history.hash(), report: std::mem::take(&mut node.report) }
 }
@@ -85,6 +90,12 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "rollbacks",
         "crashes in recovery",
         "stopped cores",
+        "crashes on a full disk",
+        "probe: a task waits for a permit",
+        "probe: a request waits for memory",
+        "probe: a transaction votes in order",
+        "probe: a transaction waits for disk space",
+        "probe: a transaction is condemned",
         "clock jumps",
         "remainders of merged requests",
         "aborts by WATCH",

@@ -15,14 +15,15 @@ use gridkv_core::exec::job::Job;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
 use gridkv_core::replies::ReplyQueue;
-use gridkv_core::shard::{Layout, ShardOptions};
+use gridkv_core::shard::{Layout, Shard, ShardOptions};
 use gridkv_storage::backend::RecoveryPoint;
-use gridkv_storage::disk::{Faults, SimulatedDisk};
+use gridkv_storage::disk::{Disk as _, Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
 
 use super::history::History;
 use crate::report::Report;
+use crate::scarcity::Scarcity;
 use crate::workloads::shared_reads::SharedReads;
 use crate::world::store;
 use crate::world::stream::stream;
@@ -52,6 +53,12 @@ pub(super) struct NodeOptions {
     clock_step: Duration,
     /// If set, shards maintain key order for range scans.
     pub(super) is_ordered: bool,
+    /// The free space of each disk after the initial load, unless it is unlimited.
+    free_disk_bytes: Option<u64>,
+    /// The size of the largest values. The largest choice exceeds a segment.
+    pub(super) value_bytes: usize,
+    /// No request starts on a core while this many bytes of requests wait there.
+    waiting_bytes_max: usize,
 }
 
 impl NodeOptions {
@@ -74,6 +81,9 @@ impl NodeOptions {
             mail_count_max: [1, 1_000][rng.usize(..2)],
             clock_step: Duration::from_micros([0, 500][rng.usize(..2)]),
             is_ordered: rng.u8(..3) == 0,
+            free_disk_bytes: rng.bool().then(|| rng.u64(..2 << 20)),
+            value_bytes: [3_000, 3_000, 30_000, 100_000, 200_000][rng.usize(..5)],
+            waiting_bytes_max: [1, usize::MAX][rng.usize(..2)],
         }
     }
 }
@@ -100,6 +110,8 @@ pub(super) struct Node {
     /// Indexed by core. They remain after their core has stopped.
     pub(super) shared_reads: Vec<SharedReads>,
     pub(super) disks: Vec<SimulatedDisk>,
+    /// The size of each disk, unless it is unlimited. A restart frees no space.
+    capacities: Vec<Option<u64>>,
     /// Mailboxes, indexed by receiver and sender.
     pub(super) mailboxes: Vec<Vec<VecDeque<Envelope>>>,
     pub(super) sockets: Vec<Socket>,
@@ -124,6 +136,7 @@ impl Node {
             cores: Vec::new(),
             shared_reads: Vec::new(),
             disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
+            capacities: vec![None; options.layout.shard_count.into()],
             mailboxes: Vec::new(),
             sockets: Vec::new(),
             now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
@@ -148,6 +161,7 @@ impl Node {
             value_bytes_max: 1 << 20,
             longest_value: Arc::default(),
             sequencer: Arc::default(),
+            memory_budget: Arc::default(),
             changed_keys: Rc::default(),
         };
         let core = |id| {
@@ -159,7 +173,7 @@ impl Node {
                 layout,
                 stores,
                 shards: shards.clone(),
-                waiting_bytes_max: usize::MAX,
+                waiting_bytes_max: self.options.waiting_bytes_max,
                 clock,
                 replication: None,
             }))
@@ -170,10 +184,11 @@ impl Node {
             self.disks.iter().for_each(SimulatedDisk::crash);
             return self.start();
         }
-        self.cores
-            .iter_mut()
-            .flatten()
-            .for_each(|core| store::shorten_steps(core, self.rng.u64(..)));
+        let working_memory = Arc::default();
+        for core in self.cores.iter_mut().flatten() {
+            core.budget().working_memory().replace(Arc::clone(&working_memory));
+            Scarcity::from_seed(self.rng.u64(..)).apply(core);
+        }
         let open_indexes = |core| SharedReads::open(core, self.options.is_ordered);
         self.shared_reads = self.cores.iter_mut().flatten().map(open_indexes).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
@@ -200,7 +215,7 @@ impl Node {
             .iter_mut()
             .zip(&all)
             .all(|(it, own)| it.retire_recovered(point, own, run_disk));
-        assert_ne!(is_done, has_crashed.get(), "the disks work");
+        assert_ne!(is_done, has_crashed.get(), "recovery failed on working disks");
         shards.into_iter().zip(&all).filter(|_| is_done).for_each(|(it, own)| it.delete_lanes(own));
         is_done
     }
@@ -225,22 +240,34 @@ impl Node {
         let shards = self.cores.iter().flatten().flat_map(|core| core.shards.iter());
         self.report.add("evictions", shards.map(|shard| shard.stats().evicted_count).sum());
         if self.options.has_disks {
-            for disk in &self.disks {
+            for (disk, &capacity_bytes) in self.disks.iter().zip(&self.capacities) {
                 disk.crash();
-                disk.set_faults(Faults::NONE);
+                disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
             }
             self.start();
+        }
+    }
+
+    /// Gives the disks their final sizes.
+    pub(super) fn limit_disks(&mut self) {
+        for (disk, capacity) in self.disks.iter().zip(&mut self.capacities) {
+            let used_bytes: u64 = disk.files().iter().map(|(_, bytes)| bytes).sum();
+            *capacity = self.options.free_disk_bytes.map(|bytes| used_bytes + bytes);
+            disk.set_faults(Faults { capacity_bytes: *capacity, ..Faults::NONE });
         }
     }
 
     pub(super) fn start_faults(&mut self) {
         self.has_faults = true;
         let shards = self.cores.iter_mut().flatten().flat_map(|core| core.shards.iter_mut());
-        for shard in shards.filter(|_| self.options.evicts) {
-            let bytes =
-                (shard.stats().memory_bytes + 2_000) * u64::from(self.options.layout.shard_count);
-            let policy = [Eviction::Random, Eviction::Lfu, Eviction::Refuse][self.rng.usize(..3)];
-            shard.set_memory_limit(Some(bytes), policy);
+        let shards: Vec<_> = shards.collect();
+        let bytes = shards.iter().map(|shard| shard.stats().memory_bytes + 2_000).sum();
+        let policy = [Eviction::Random, Eviction::Lfu, Eviction::Refuse][self.rng.usize(..3)];
+        for shard in shards {
+            shard.set_memory_limit(self.options.evicts.then_some(bytes), policy);
+            shard.set_cache_limit(
+                self.options.cache_bytes_max * u64::from(self.options.layout.shard_count),
+            );
         }
     }
 
@@ -353,6 +380,10 @@ impl Node {
         &mut self.sockets[connection as usize]
     }
 
+    fn is_disk_full(&self) -> bool {
+        self.cores.iter().flatten().flat_map(|core| core.shards.iter()).any(Shard::is_disk_full)
+    }
+
     /// Randomly injects a fault. Returns `None` if the machine crashes.
     fn inject_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
@@ -362,9 +393,16 @@ impl Node {
                 self.report.count("crashes");
                 return None;
             }
+            // Recovery needs space too.
+            30..60 if self.is_disk_full() && self.iteration_count <= self.last_reply_at + 500 => {
+                self.report.count("crashes on a full disk");
+                return None;
+            }
             4..6 if self.cores.iter().flatten().count() > 1 => {
                 self.report.count("stopped cores");
-                self.history.on_failure();
+                if !self.options.has_disks {
+                    self.history.on_core_stopped();
+                }
                 let id = self.random_core();
                 self.cores[id] = None;
                 self.mailboxes.iter_mut().for_each(|inbox| inbox[id].push_back(Envelope::Stopped));
@@ -389,10 +427,9 @@ impl Node {
                     5 => Faults { sync_failure: 0.05, write_failure: 0.05, ..Faults::NONE },
                     _ => Faults::NONE,
                 };
-                if faults.capacity_bytes.is_some() || faults.write_failure > 0.0 {
-                    self.history.on_failure();
-                }
-                self.disks[self.rng.usize(..self.disks.len())].set_faults(faults);
+                let index = self.rng.usize(..self.disks.len());
+                let capacity_bytes = faults.capacity_bytes.or(self.capacities[index]);
+                self.disks[index].set_faults(Faults { capacity_bytes, ..faults });
             }
             _ => {}
         }

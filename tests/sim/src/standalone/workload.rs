@@ -22,6 +22,8 @@ use crate::world::store;
 
 /// Number of operations per client.
 const OPERATION_COUNT: usize = 25;
+/// Number of values that clients rename back and forth.
+const RENAMED_COUNT: usize = 4;
 
 /// Prefix of the write-once keys.
 const FILLER: &str = "filler-";
@@ -75,12 +77,13 @@ fn parse_lists(reply: &Value) -> Option<Vec<List>> {
     }
 }
 
-/// Writes the initial data: the write-once keys and the key that clients rename.
+/// Writes the initial data: the write-once keys and the keys that clients rename.
 pub(super) async fn load(client: Connection) {
     let fillers = 0..client.node().options.filler_count;
     let lines = fillers.map(|it| format!("SET {} {}", filler(it), filler_value(it)));
-    let replies =
-        client.pipeline(&lines.chain(["SET left 1".to_owned()]).collect::<Vec<_>>()).await;
+    let value = "v".repeat(client.node().options.value_bytes);
+    let renamed = (0..RENAMED_COUNT).map(|it| format!("SET left-{it} {value}"));
+    let replies = client.pipeline(&lines.chain(renamed).collect::<Vec<_>>()).await;
     assert!(replies.iter().all(|reply| matches!(reply, Value::Simple(_))), "{replies:?}");
 }
 
@@ -90,23 +93,27 @@ pub(super) async fn read_all(client: Connection) {
         client.read(&group(number)).await;
     }
     client.scan_keys().await;
-    client.rename().await;
+    for pair in 0..RENAMED_COUNT {
+        client.rename(pair).await;
+    }
 }
 
 /// Runs one client's sequence of random operations.
 pub(super) async fn run_client(client: Connection) {
     let options = client.node().options;
+    // Real clients repeat one kind of request, and several such clients exhaust a resource.
+    let favourite = client.random(110);
     for _ in 0..OPERATION_COUNT {
         let keys = &group(client.random(options.group_count));
         client.read_shared(keys);
-        match client.random(100) {
+        match if client.random(3) == 0 { favourite } else { client.random(110) } {
             0..20 => client.append(keys).await,
             20..25 => client.append_merged(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
             52..54 => client.append_in_closure(&keys[client.random(keys.len())..][..1]).await,
             54..57 => client.append_in_closure(keys).await,
-            57..65 => client.rename().await,
+            57..65 => client.rename(client.random(RENAMED_COUNT)).await,
             65..67 => client.scan_keys().await,
             67..69 if options.has_disks => client.snapshot(keys).await,
             69..71 if options.has_flushes => {
@@ -119,10 +126,8 @@ pub(super) async fn run_client(client: Connection) {
                 client.complete_write(number, &client.exec(&[line], Vec::new()).await);
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
-            // Puts pressure on caches, logs and memory.
-            80..83 => drop(
-                client.pipeline(&[format!("SET ballast-{} {:03000}", client.random(8), 0)]).await,
-            ),
+            80..83 | 100..104 => client.use_ballast().await,
+            104..110 => client.use_collection().await,
             83..91 => client.use_lists().await,
             _ => client.read(keys).await,
         }
@@ -182,6 +187,10 @@ impl Connection {
                 if kind == 1 {
                     lines.push(format!("RENAME {} spare", keys[0]));
                     lines.push(format!("RENAME spare {}", keys[0]));
+                }
+                if self.random(3) == 0 {
+                    let listing = ["DBSIZE", "KEYS group-*", "RANDOMKEY", "SCAN 0"][self.random(4)];
+                    lines.insert(self.random(lines.len()), listing.to_owned());
                 }
                 self.exec(&lines, Vec::new()).await
             }
@@ -319,6 +328,28 @@ impl Connection {
         }
     }
 
+    /// Puts pressure on caches, logs and memory.
+    async fn use_ballast(&self) {
+        let keys = [(); 3].map(|()| format!("ballast-{}", self.random(16)));
+        let value_bytes = self.node().options.value_bytes;
+        let value = "v".repeat(1 + self.random(value_bytes));
+        let sets = line_per_key(&keys, |key| format!("SET {key} {value}"));
+        match self.random(5) {
+            0 => drop(self.atomic(&format!("DEL {}", keys.join(" "))).await),
+            1 => drop(self.atomic(&format!("MGET {}", keys.join(" "))).await),
+            2 => drop(self.exec(&sets, Vec::new()).await),
+            _ => drop(self.pipeline(&sets).await),
+        }
+    }
+
+    /// Sends single-key commands that take several steps.
+    async fn use_collection(&self) {
+        let key = format!("set-{}", self.random(6));
+        let members = [(); 12].map(|()| format!("{:0500}", self.random(40))).join(" ");
+        let change = format!("{} {key} {members}", ["SADD", "SADD", "SREM"][self.random(3)]);
+        self.pipeline(&[change, format!("SMEMBERS {key}")]).await;
+    }
+
     /// Changes lists with pages on several cores, and checks that they stay readable.
     async fn use_lists(&self) {
         let [a, b] = [(); 2].map(|()| ["one", "two", "{two}.", "three"][self.random(4)]);
@@ -343,13 +374,13 @@ impl Connection {
     }
 
     /// Renames one of two keys to the other, then counts how many of them exist.
-    async fn rename(&self) {
-        let mut keys = ["left", "right"].map(str::to_owned);
+    async fn rename(&self, pair: usize) {
+        let mut keys = ["left", "right"].map(|name| format!("{name}-{pair}"));
         keys.rotate_left(self.random(2));
         let number = self.begin(&keys, Action::Rename);
         self.complete_write(number, &self.atomic(&format!("RENAME {}", keys.join(" "))).await);
         let number = self.begin(&keys, Action::Read(Vec::new()));
-        if let Value::Integer(count) = self.atomic("EXISTS left right").await {
+        if let Value::Integer(count) = self.atomic(&format!("EXISTS {}", keys.join(" "))).await {
             self.node().history.complete_read(number, Action::Count(count));
         }
     }

@@ -10,6 +10,7 @@ use gridkv_cluster::quorum::{Config, Level, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Survey;
 use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
+use gridkv_core::account::working_memory::WorkingMemory;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
@@ -98,6 +99,8 @@ impl Core {
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
             sequencer: Arc::default(),
+            // Only nodes with one core have a memory limit.
+            memory_budget: Arc::default(),
             changed_keys: Rc::default(),
         };
         let replication = Some(ReplicationSetup {
@@ -127,9 +130,13 @@ impl Core {
             replication,
         };
         let mut machine = machine::Core::new(setup);
-        crate::world::store::shorten_steps(&mut machine, seed);
+        crate::scarcity::Scarcity::from_seed(seed).apply(&mut machine);
         let shared_reads = SharedReads::open(&mut machine, false);
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
+    }
+
+    pub(crate) fn set_working_memory(&mut self, memory: &Arc<WorkingMemory>) {
+        self.machine.budget().working_memory().replace(Arc::clone(memory));
     }
 
     pub(crate) fn set_memory_limit(&mut self, bytes: u64, policy: gridkv_storage::Eviction) {

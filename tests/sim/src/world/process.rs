@@ -115,9 +115,12 @@ impl Process {
     ) -> Self {
         let layout = Layout { shard_count: stores.len() as u16, core_count };
         let mut stores = stores.into_iter();
+        let working_memory = Default::default();
         let core = |core: usize| {
             let stores = stores.by_ref().take(layout.shards_of(core).count()).collect();
-            Core::new(core, layout, stores, options, seed.wrapping_add(core as u64))
+            let mut core = Core::new(core, layout, stores, options, seed.wrapping_add(core as u64));
+            core.set_working_memory(&working_memory);
+            core
         };
         let rest = |core| {
             let disks =

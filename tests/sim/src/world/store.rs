@@ -51,10 +51,3 @@ pub(crate) fn options(Shard { index, count, has_local_key }: Shard, seed: u64) -
         seed,
     }
 }
-
-/// Makes commands on small collections run in steps, for most seeds.
-pub(crate) fn shorten_steps(core: &mut gridkv_core::machine::Core, seed: u64) {
-    if let Some(work) = [1, 20_000].get((seed % 3) as usize) {
-        core.shards.views().for_each(|view| view.set_step_work(*work));
-    }
-}

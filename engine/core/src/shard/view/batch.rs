@@ -285,6 +285,7 @@ impl View {
             (version, writes.read(key))
         } else {
             batch.check(key, true)?;
+            shard.replica.lease_mut().0.on_replica_read();
             let (version, record) = match shard.replica.store_mut().accepted(key.token, key.bytes) {
                 Accepted::Nothing => (Version::ZERO, None),
                 Accepted::Value(record)

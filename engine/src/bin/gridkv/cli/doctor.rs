@@ -106,19 +106,8 @@ fn check_limits(report: &Report, config: &Config) {
     report.pass_or_warn(allowed >= needed, format!("open file limit: {allowed}"), remedy);
 }
 
-/// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
-/// whichever is lower.
-pub(super) fn available_memory_bytes() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total = line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024;
-    let cgroup_limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
-    let cgroup_limit = cgroup_limit.and_then(|text| text.trim().parse::<u64>().ok());
-    Some(cgroup_limit.map_or(total, |limit| limit.min(total)))
-}
-
 fn check_memory(report: &Report, config: &Config) {
-    let Some(allowed) = available_memory_bytes() else { return };
+    let allowed = Config::machine_memory();
     let subject = format!("available memory: {}", format_bytes(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {

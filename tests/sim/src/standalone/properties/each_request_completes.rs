@@ -2,12 +2,13 @@
 
 use crate::standalone::node::Node;
 
-/// Ten simulated seconds.
-const ITERATION_COUNT_MAX: u64 = 100_000;
+/// Twelve simulated seconds, after which the cores name what is stuck.
+const ITERATION_COUNT_MAX: u64 = 120_000;
 
 pub(in crate::standalone) fn each_request_completes(node: &Node) {
     if node.iteration_count >= node.last_reply_at + ITERATION_COUNT_MAX {
-        let queues: Vec<_> = node.cores.iter().flatten().map(|core| core.queue_lengths()).collect();
+        let queues: Vec<_> =
+            node.cores.iter().flatten().map(|core| (core.queue_lengths(), core.stalls())).collect();
         panic!("a request never completed: {queues:?}");
     }
 }

@@ -10,6 +10,13 @@ pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
         let is_delivered = node.mailboxes.iter().flatten().all(|mailbox| mailbox.is_empty());
         let mut cores = node.cores.iter().flatten();
         if is_delivered && cores.all(|core| core.is_idle() && core.waiting_bytes() == 0) {
+            let core = node.cores.iter().flatten().next().expect("a core is running");
+            let memory = core.budget().working_memory().borrow();
+            assert_eq!(
+                (memory.pooled_bytes(), memory.queue_len()),
+                (0, 0),
+                "working memory leaked"
+            );
             return;
         }
         let Some(core) = node.begin_iteration() else { return };

@@ -105,7 +105,9 @@ unsafe extern "C-unwind" fn on_allocate(
     let (bytes, initial_bytes) = unsafe {
         (ffi::lua_totalbytes(state, -1), ffi::lua_getthreaddata(ffi::lua_mainthread(state)).addr())
     };
-if bytes > initial_bytes + UNMETERED_BYTES { charge(MemoryUse::Lua, bytes - initial_bytes); }
+    if bytes > initial_bytes + UNMETERED_BYTES {
+        charge(MemoryUse::Lua, bytes - initial_bytes);
+    }
 }
 
 impl Stack {

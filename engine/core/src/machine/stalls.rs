@@ -1,0 +1,133 @@
+//! Detects requests that make no progress, whatever they wait for.
+
+use std::time::Duration;
+
+use gridkv_cluster::Instant;
+
+use super::Core;
+use crate::wait::Wait;
+
+/// Work that has made no progress for this long is reported.
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Awaited {
+    /// A read, space in a write-ahead log, or a sync.
+    Disk,
+    /// A key that a transaction has locked.
+    #[default]
+    Lock,
+    /// A task slot, a permit or working memory.
+    Capacity,
+    /// The part of a transaction on another core.
+    Core,
+}
+
+impl Awaited {
+    /// Returns what work with these tickets waits for, or `None` if it has only used its time slice.
+    pub(super) fn of(waits: &[Wait]) -> Option<Self> {
+        if waits.is_empty() {
+            Some(Self::Lock)
+        } else if waits.iter().any(Wait::is_for_capacity) {
+            Some(Self::Capacity)
+        } else if waits.iter().any(Wait::is_pause) {
+            None
+        } else {
+            Some(Self::Disk)
+        }
+    }
+
+    /// Returns a noun phrase for messages.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "the disk",
+            Self::Lock => "a lock",
+            Self::Capacity => "working memory or a permit",
+            Self::Core => "another core",
+        }
+    }
+}
+
+/// Work that has made no progress for at least ten seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StuckWork {
+    /// The command name, or the kind of work.
+    pub name: &'static str,
+    /// What it is waiting for now.
+    pub awaited: Awaited,
+    /// The time since its last progress.
+    pub waited: Duration,
+}
+
+/// Measures the time without progress from the first check on, so that requests need not read a clock.
+#[derive(Default)]
+pub(super) struct StallTimer(Option<Instant>);
+
+impl StallTimer {
+    pub(super) const fn on_progress(&mut self) {
+        self.0 = None;
+    }
+
+    /// Returns the time without progress, if that is long enough to report.
+    pub(super) fn check(&mut self, now: Instant) -> Option<Duration> {
+        let waited = now.saturating_since(*self.0.get_or_insert(now));
+        (waited >= STALL_THRESHOLD).then_some(waited)
+    }
+}
+
+/// The result of a core's latest check, which is at most about a second old.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stalls {
+    /// The work that has waited longest.
+    pub oldest: Option<StuckWork>,
+    /// The number of queues and transactions that are stuck.
+    pub count: usize,
+    /// True if the core may be why requests wait, and needs only time: a task has run within ten seconds,
+    /// or the disk is slow. If work is stuck and this is false on all cores, the node is deadlocked.
+    pub is_working: bool,
+}
+
+#[derive(Default)]
+pub(super) struct StallWatch {
+    next_check_at: Instant,
+    task_step_count: u64,
+    tasks: StallTimer,
+    latest: Stalls,
+}
+
+impl Core {
+    /// Returns the work that makes no progress.
+    pub const fn stalls(&self) -> Stalls {
+        self.stall_watch.latest
+    }
+
+    #[inline]
+    pub(super) fn watch_stalls(&mut self, now: Instant) {
+        if now >= self.stall_watch.next_check_at {
+            self.check_stalls(now);
+        }
+    }
+
+    /// Takes linear time in the number of queues and transactions.
+    #[cold]
+    fn check_stalls(&mut self, now: Instant) {
+        let watch = &mut self.stall_watch;
+        watch.next_check_at = now + CHECK_INTERVAL;
+        let task_step_count = self.shards.budget().task_step_count().get();
+        if task_step_count != watch.task_step_count || self.disk_queue.is_waiting_for_disk() {
+            watch.task_step_count = task_step_count;
+            watch.tasks.on_progress();
+        }
+        let stuck: Vec<_> = self.disk_queue.stuck(now).chain(self.branches.stuck(now)).collect();
+        let oldest = stuck.iter().copied().max_by_key(|it| it.waited);
+        if let (None, Some(StuckWork { name, awaited, waited })) = (watch.latest.oldest, oldest) {
+            let awaited = awaited.name();
+            tracing::warn!(core = self.id, name, awaited, ?waited, "a request makes no progress");
+        }
+        let is_working =
+            watch.tasks.check(now).is_none() || stuck.iter().any(|it| it.awaited == Awaited::Disk);
+        watch.latest = Stalls { oldest, count: stuck.len(), is_working };
+    }
+}

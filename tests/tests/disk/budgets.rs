@@ -1,0 +1,81 @@
+//! The memory budgets of a node, which its shards and its requests share.
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{Client, ok};
+use gridkv_tests::data::temp_path;
+use gridkv_tests::process::peak_resident_bytes;
+use gridkv_tests::server::ServerProcess;
+use gridkv_tests::wait_for;
+
+/// Has 100 clients send the same lines at once. Returns how much that has raised the peak memory, in MiB.
+fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 {
+    let before = peak_resident_bytes(server.id()).unwrap();
+    let mut clients: Vec<_> = (0..100).map(|_| server.connect()).collect();
+    for client in &mut clients {
+        lines.iter().for_each(|line| client.send(&line.split(' ').collect::<Vec<_>>()));
+    }
+    for client in &mut clients {
+        let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
+        assert_eq!(replies.last(), Some(last_reply));
+    }
+    (peak_resident_bytes(server.id()).unwrap() - before) >> 20
+}
+
+/// A copy for each client would take 400 MB.
+#[test]
+#[ignore = "slow"]
+fn concurrent_transactions_share_their_working_memory() {
+    let (_directory, data) = temp_path("data");
+    let options = "--cores 2 --request-memory 64MiB";
+    let mut server = ServerProcess::on_disk(&data, options);
+    server.connect().cmd("SETBIT bits 32000000 1");
+    server.terminate();
+    let server = ServerProcess::on_disk(&data, options);
+    let bits = Value::Array(vec![Value::Integer(0), Value::Integer(1)]);
+    let growth = burst(&server, &["MULTI", "GETBIT bits 1", "GETBIT bits 32000000", "EXEC"], &bits);
+    assert!(growth < 150, "{growth} MiB for transactions");
+    let script = "EVAL_RO local\ts=string.rep('v',4e6)redis.call('mget','a','b')return#s 0";
+    let growth = burst(&server, &[script], &Value::Integer(4_000_000));
+    assert!(growth < 150, "{growth} MiB for scripts");
+}
+
+/// Reads 2,000 keys of 8 kB, which are about twice the cache.
+fn read_all(client: &mut Client) {
+    let lengths = client.pipeline((0..2_000).map(|it| format!("STRLEN {it}")));
+    assert!(lengths.iter().all(|it| *it == Value::Integer(8_000)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_database_can_use_most_of_the_cache() {
+    let (_directory, data) = temp_path("data");
+    let server = ServerProcess::on_disk(&data, "--cores 2 --shards 16 --segment 1MiB --cache 8MiB");
+    let mut client = server.connect();
+    client.cmd_ok("SELECT 1");
+    client.pipeline((0..2_000).map(|it| format!("SETRANGE {it} 7999 v")));
+    let cache_bytes = || server.metric("gridkv_wal_cache_bytes");
+    wait_for("the cache is full", || {
+        read_all(&mut client);
+        cache_bytes() > (8 << 20) / 10 * 8
+    });
+    client.cmd_ok("CONFIG SET cache 64mb");
+    wait_for("all reads hit the cache", || {
+        let read_count = server.metric("gridkv_wal_reads_total");
+        read_all(&mut client);
+        server.metric("gridkv_wal_reads_total") == read_count
+    });
+    client.cmd_ok("CONFIG SET cache 4mb");
+    wait_for("the cache has shrunk", || cache_bytes() <= 4 << 20);
+}
+
+#[test]
+fn one_database_can_use_most_of_the_memory() {
+    let server = ServerProcess::start(&["--cores", "2", "--shards", "16", "--max-memory", "16MiB"]);
+    let (mut client, value) = (server.connect(), "v".repeat(65_000));
+    client.cmd_ok("SELECT 1");
+    let count =
+        (0..300).take_while(|it| client.call(&["SET", &it.to_string(), &value]) == ok()).count();
+    assert!((80..=100).contains(&(100 * count * value.len() / (16 << 20))), "{count}");
+    client.cmd_ok("SELECT 0");
+    client.cmd_ok("SET a 1");
+}
