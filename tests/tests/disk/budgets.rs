@@ -9,7 +9,7 @@ use gridkv_tests::wait_for;
 
 /// Has 100 clients send the same lines at once. Returns how much that has raised the peak memory, in MiB.
 fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 {
-    let before = peak_resident_bytes(server.id()).unwrap();
+    let before = peak_resident_bytes(server.id()).expect("the server is running");
     let mut clients: Vec<_> = (0..100).map(|_| server.connect()).collect();
     for client in &mut clients {
         lines.iter().for_each(|line| client.send(&line.split(' ').collect::<Vec<_>>()));
@@ -18,7 +18,7 @@ fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 {
         let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
         assert_eq!(replies.last(), Some(last_reply));
     }
-    (peak_resident_bytes(server.id()).unwrap() - before) >> 20
+    (peak_resident_bytes(server.id()).expect("the server is running") - before) >> 20
 }
 
 /// A copy for each client would take 400 MB.

@@ -24,7 +24,6 @@ use super::{
     source_address, source_tls_flags, value_memory_bytes,
 };
 use crate::cli::admin::node_flag;
-use crate::cli::doctor::available_memory_bytes;
 use crate::cli::{flag, optional, print_line, required, switch};
 
 pub(in crate::cli) fn command() -> Command {
@@ -132,7 +131,7 @@ fn replay(
         range: ShardRange::new(0, 1),
         token_key: token_key.clone(),
         disk: None,
-        memory_bytes_max: available_memory_bytes().map(|bytes| bytes / 2),
+        memory_bytes_max: Some(gridkv::Config::machine_memory() / 2),
         eviction: Eviction::Refuse,
         tombstones: Tombstones::Drop,
         seed: 0,

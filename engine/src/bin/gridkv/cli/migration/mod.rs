@@ -33,7 +33,6 @@ use gridkv_net::tls::ClientFiles;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::connection::{Address, Failure};
-use super::doctor::available_memory_bytes;
 use super::{flag, optional};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -128,9 +127,7 @@ fn now() -> WallTime {
 
 /// Returns the memory that one value may take in this process, in bytes.
 fn value_memory_bytes() -> usize {
-    static BYTES: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
-    let quarter = || available_memory_bytes().and_then(|it| (it / 4).try_into().ok());
-    *BYTES.get_or_init(|| quarter().unwrap_or(usize::MAX))
+    (gridkv::Config::machine_memory() / 4).try_into().unwrap_or(usize::MAX)
 }
 
 fn file_error(path: &Path, error: impl std::fmt::Display) -> String {
