@@ -505,6 +505,9 @@ impl<D: Disk> FileStorage<D> {
         {
             return Ok(());
         }
+        if self.sweep_urgently(now) && self.reclaim_memory(needed_bytes, now) {
+            return Ok(());
+        }
         self.on_memory_full(needed_bytes, max_bytes)
     }
 

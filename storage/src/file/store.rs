@@ -499,13 +499,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.now = now;
         self.index.free_retired(budget.div_ceil(SLOTS_PER_FREED_PARTITION));
         self.cache.collect_expired(budget / 2, now);
-        let (mut remaining, mut collected) = (budget, 0);
-        while let Some(key_id) = self.index.next_expired(&mut remaining, now)
-            && self.expire(key_id)
-        {
-            collected += 1;
-        }
-        collected
+        self.evictor.urgent_sweep.allow(now);
+        self.sweep_expired(budget, now)
     }
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {

@@ -36,9 +36,11 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
 };
 
+pub(crate) use self::eviction::expiry::UrgentSweep;
 #[cfg(feature = "file")]
 pub(crate) use self::eviction::{
     SAMPLE_LEN,
+    expiry::SWEEP_STEP_SLOTS,
     replica::{ALLOWANCE_BYTES, hard_limit},
 };
 use self::previous::PreviousRecords;
@@ -83,6 +85,7 @@ pub struct MemoryStorage {
     waiters: Waiters,
     rng: Rng,
     sweep: Sweep,
+    urgent_sweep: UrgentSweep,
     /// Cleared tables whose memory is not fully freed yet, oldest first.
     teardowns: VecDeque<Teardown>,
     /// The statistics that count events since the last reset. Sizes are computed on demand.
@@ -117,6 +120,7 @@ impl MemoryStorage {
             waiters: Waiters::default(),
             rng: Rng::with_seed(options.seed),
             sweep: Sweep::default(),
+            urgent_sweep: UrgentSweep::default(),
             teardowns: VecDeque::new(),
             counters: Stats::default(),
             observer: None,
@@ -569,6 +573,10 @@ impl Replicable for MemoryStorage {
     }
 
     fn victim(&mut self, now: WallTime, excluded: &dyn Fn(Token) -> bool) -> Option<Mutation<'_>> {
+        // The caller must check again whether the store exceeds its limit.
+        if self.sweep_urgently(now) {
+            return None;
+        }
         let slot = (self.candidate_count() > 0).then(|| self.choose_victim(excluded, now))??;
         Some(self.table.item(slot).mutation())
     }
@@ -613,13 +621,8 @@ impl Keyspace for MemoryStorage {
         self.previous.iter_mut().for_each(|it| it.table.end_epoch());
         self.table.collect();
         self.reclaim(budget / RECLAIM_DIVISOR);
-        let mut remaining = self.table.sweep_budget(budget);
-        let mut collected = 0;
-        while let Some(slot) = self.table.next_expired(&mut self.sweep, &mut remaining, now) {
-            self.expire(slot);
-            collected += 1;
-        }
-        collected
+        self.urgent_sweep.allow(now);
+        self.sweep_expired(budget, now)
     }
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {

@@ -11,6 +11,7 @@
 //!
 //! # Invariants
 //!
+//! - No victim is chosen and no write is rejected while the expiry sweep makes progress.
 //! - A victim that has been written or read since it was chosen is spared.
 //! - The tombstone of a standalone store has the version of the value. It wins in recovery because it
 //!   is later in the WAL, and it cannot supersede a write of the caller.
@@ -21,7 +22,7 @@ pub(super) mod state;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::hidden::has_pages;
-use gridkv_cluster::{Instant, Mutation, Token};
+use gridkv_cluster::{Instant, Mutation, Token, WallTime};
 
 use self::history::History;
 use self::state::{Evictor, Victim};
@@ -31,7 +32,7 @@ use super::log::Priority;
 use super::reads::{Purpose, ReadRequest};
 use crate::backend::{Error, RemovalCause, StoreEvent, Tombstones};
 use crate::disk::Disk;
-use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit};
+use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, SWEEP_STEP_SLOTS, hard_limit};
 
 /// Maximum number of victims whose keys are read together.
 const ROUND_LEN_MAX: u64 = 256;
@@ -78,6 +79,26 @@ impl<D: Disk> FileStorage<D> {
         charge.saturating_sub(limit).div_ceil(average_bytes).min(self.candidate_count())
     }
 
+    /// Takes a step of the expiry sweep if one is due. Returns true if it has reclaimed a record.
+    pub(super) fn sweep_urgently(&mut self, now: WallTime) -> bool {
+        let cutoff = self.evictor.urgent_sweep.start_step(self.tombstones, now);
+        let Some(cutoff) = cutoff else { return false };
+        let count = self.sweep_expired(SWEEP_STEP_SLOTS, cutoff);
+        self.evictor.urgent_sweep.finish_step(cutoff, count, self.candidate_count());
+        count > 0
+    }
+
+    /// Reclaims the expired records in about `budget` index slots, and returns their number.
+    pub(super) fn sweep_expired(&mut self, mut budget: usize, cutoff: WallTime) -> usize {
+        let mut collected = 0;
+        while let Some(key_id) = self.index.next_expired(&mut budget, cutoff)
+            && self.expire(key_id)
+        {
+            collected += 1;
+        }
+        collected
+    }
+
     /// Handles a write for whose new keys the cache cannot yield enough memory.
     pub(super) fn on_memory_full(
         &mut self,
@@ -90,7 +111,7 @@ impl<D: Disk> FileStorage<D> {
         match self.tombstones {
             _ if self.evictor.setting.is_some() && bytes <= max_bytes => Ok(()),
             Tombstones::Keep if can_evict && bytes <= hard_limit(max_bytes) => Ok(()),
-            Tombstones::Drop if can_evict => {
+            Tombstones::Drop if can_evict || self.evictor.urgent_sweep.has_progressed() => {
                 let ticket = self.reads.new_ticket();
                 self.evictor.waiters.push(ticket);
                 self.evictor.needed_bytes = self.evictor.needed_bytes.max(needed_bytes);
@@ -118,6 +139,7 @@ impl<D: Disk> FileStorage<D> {
         if self.tombstones == Tombstones::Drop {
             self.delete_victims();
         }
+        self.sweep_urgently(self.now);
         let excess_count = self.excess_count();
         let bytes = self.key_bytes() + self.evictor.needed_bytes;
         let fits = self.memory_bytes_max.is_none_or(|max_bytes| bytes <= max_bytes);
@@ -125,7 +147,8 @@ impl<D: Disk> FileStorage<D> {
             self.evictor.needed_bytes = 0;
             self.evictor.waiters.drain(..).for_each(|ticket| self.reads.set_ready(ticket, Ok(())));
         }
-        if excess_count > 0 && self.evictor.resume_at <= self.log.now() {
+        let is_needed = excess_count > 0 && !self.evictor.urgent_sweep.has_progressed();
+        if is_needed && self.evictor.resume_at <= self.log.now() {
             self.choose_victims(excess_count.min(ROUND_LEN_MAX));
         }
     }

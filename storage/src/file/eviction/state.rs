@@ -7,6 +7,7 @@ use gridkv_cluster::{Instant, Token, Version, WallTime};
 use super::history::History;
 use crate::backend::{Eviction, Ticket};
 use crate::file::index::{KeyId, RecordMeta};
+use crate::memory::UrgentSweep;
 
 /// The state of a store's eviction.
 #[derive(Default)]
@@ -16,6 +17,7 @@ pub(in crate::file) struct Evictor {
     pub(super) history: History,
     /// The limit for which the history was sized.
     history_limit_bytes: u64,
+    pub(in crate::file) urgent_sweep: UrgentSweep,
     /// The victims whose keys are being read.
     pub(super) chosen: BTreeMap<KeyId, Victim>,
     pub(super) ready: Vec<(KeyId, Victim)>,

@@ -1,4 +1,4 @@
-//! Eviction from a standalone store.
+//! Eviction, and the memory of dead entries.
 
 use super::*;
 
@@ -52,4 +52,34 @@ fn volatile_policy_without_candidates_rejects_writes() {
         }
     }
     panic!("the limit was never reached");
+}
+
+/// Writes lasting keys and bursts of short-lived ones, which together never need half of the limit.
+/// The store's caller neglects the expiry sweep.
+fn check_bursts(store: &mut dyn Storage, rng: &mut Rng) {
+    let (mut now, lasting_count) = (START, rng.u32(100..300));
+    for number in 0..8_000 {
+        if number % 300 == 0 || rng.u32(..500) == 0 {
+            now = now + Duration::from_secs(1);
+        }
+        let lifetime_ms = if number < lasting_count { 1 << 30 } else { rng.u64(1..1_000) };
+        let (key, version) = (key(number), contract::version(u64::from(number) + 1));
+        let mutation = Mutation::new(&key, Some(b"value"), version)
+            .with_expiry(Some(now + Duration::from_millis(lifetime_ms)));
+        contract::try_apply(store, &mutation, now).expect("the live keys fit");
+    }
+    assert_eq!(store.stats().evicted_count, 0);
+    assert!(store.stats().expired_count > 0, "the limit was reached");
+}
+
+#[test]
+fn expired_keys_cause_no_eviction_or_rejection() {
+    for (seed, eviction) in (0..).zip([Eviction::Refuse, Eviction::Lfu, Eviction::VolatileLru]) {
+        let (mut fx, _) = Fixture::with_options(seed, file_options(1 << 20, 0));
+        let mut memory = MemoryStorage::new(&contract::options(Tombstones::Drop));
+        for store in [&mut fx.store as &mut dyn Storage, &mut memory] {
+            store.set_memory_limit(Some(LIMIT_BYTES), eviction);
+            check_bursts(store, &mut Rng::with_seed(seed));
+        }
+    }
 }

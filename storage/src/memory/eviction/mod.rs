@@ -20,6 +20,7 @@
 //! Only the root of a collection is evicted, and the caller then deletes its pages. Eviction pauses
 //! while that makes progress, or one write could evict every collection for the size of its root.
 
+pub(super) mod expiry;
 pub(super) mod replica;
 
 use std::collections::VecDeque;
@@ -27,6 +28,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::model::token::hidden::{has_pages, is_hidden};
 use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, WallTime};
 
+use self::expiry::SWEEP_STEP_SLOTS;
 use super::MemoryStorage;
 use crate::backend::{Error, Eviction, RemovalCause, Reserve, Ticket, Tombstones};
 use crate::lfu::Sketch;
@@ -210,8 +212,8 @@ impl MemoryStorage {
         if self.waiters.queue.is_empty() { max_bytes } else { max_bytes.min(self.memory_bytes()) }
     }
 
-    /// Evicts until `needed_bytes` fit below `limit`, up to the per-call bound. Returns true if any
-    /// record was evicted.
+    /// Evicts until `needed_bytes` fit below `limit`, up to the per-call bound. Expired records go
+    /// first. Returns true if any record was removed.
     fn evict_to_fit(
         &mut self,
         needed_bytes: u64,
@@ -224,31 +226,59 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
+        let has_expired = self.sweep_urgently(now);
         if let Some(limit) = self.replica_limit() {
             let can_evict = || self.can_free(needed_bytes, protected);
-            return self.check_headroom(needed_bytes, limit, can_evict).map(|()| false);
+            return self.check_headroom(needed_bytes, limit, can_evict).map(|()| has_expired);
         }
         let count_max = EVICTIONS_PER_CALL
             .max(protected.len())
             .div_ceil(1 + self.extra_bucket_count() / SAMPLE_BUCKETS_MAX);
         let mut count = 0;
-        // Do not evict while cleared tables hold memory, because freeing that memory loses no
-        // records.
-        if self.teardowns.is_empty() && self.can_free(needed_bytes, protected) {
+        // Do not evict while cleared tables or expired records hold memory, because freeing that
+        // memory loses no records.
+        let has_garbage = !self.teardowns.is_empty() || self.urgent_sweep.has_progressed();
+        if !has_garbage && self.can_free(needed_bytes, protected) {
             while count < count_max && !fits(self, limit) && self.evict(protected, now) {
                 count += 1;
             }
         }
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         if fits(self, max_bytes) {
-            return Ok(count > 0);
+            return Ok(has_expired || count > 0);
         }
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
+    }
+
+    /// Takes a step of the expiry sweep if one is due. Returns true if it has reclaimed a record.
+    pub(super) fn sweep_urgently(&mut self, now: WallTime) -> bool {
+        let cutoff = self.urgent_sweep.start_step(self.tombstones, now);
+        // A cache loses nothing by evicting.
+        let Some(cutoff) = cutoff.filter(|_| !self.is_cache) else { return false };
+        let count = self.sweep_expired(SWEEP_STEP_SLOTS, cutoff);
+        let evicts = self.eviction != Eviction::Refuse;
+        let candidate_count = if evicts { self.candidate_count() } else { 0 };
+        self.urgent_sweep.finish_step(cutoff, count, candidate_count);
+        count > 0
+    }
+
+    /// Reclaims the expired records in about `budget` slots, and returns their number.
+    pub(super) fn sweep_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
+        let mut remaining = self.table.sweep_budget(budget);
+        let mut collected = 0;
+        while let Some(slot) = self.table.next_expired(&mut self.sweep, &mut remaining, cutoff) {
+            self.expire(slot);
+            collected += 1;
+        }
+        collected
     }
 
     /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the
     /// `protected` records remained.
     fn can_free(&self, needed_bytes: u64, protected: &[Token]) -> bool {
+        if self.urgent_sweep.has_progressed() {
+            return true;
+        }
         let (mut protected_bytes, mut protected_count) = (0, 0);
         for slot in protected.iter().filter_map(|token| self.table.find_token(*token)) {
             protected_bytes += self.table.bytes_at(slot);
