@@ -1,0 +1,457 @@
+//! Rebuilds the index from the segments, and distinguishes torn writes from corruption.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use gridkv_cluster::Version;
+
+use super::inventory::{SegmentInfo, read, read_error};
+use super::read_ahead::ReadAhead;
+use super::scan::{Scan, scan};
+use super::{RecoveryOptions, RecoveryReport, entry_meta, read_toc_bytes, toc_range};
+use crate::backend::Tombstones;
+use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, run_blocking};
+use crate::file::format::{
+    DATA_START, Kind, LogLocation, SegmentId, TocEntry, read_key, read_toc, record_bytes,
+    record_bytes_max, size_u32,
+};
+use crate::file::heads::{HeadMeta, key_of};
+use crate::file::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
+use crate::file::log::FileState;
+use crate::file::{Damage, DamagedPart, FileStorage, RecoveryError};
+
+/// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
+const BATCH_LEN_MAX: usize = 1 << 23;
+/// Progress is logged if a store has at least this many segments.
+const PROGRESS_SEGMENTS_MIN: usize = 16;
+
+/// Replays the segments of a store that has no usable checkpoint.
+pub(super) struct Recovery<'a, D> {
+    store: &'a mut FileStorage<D>,
+    report: RecoveryReport,
+    cleared: Version,
+    options: RecoveryOptions,
+    /// The first segment of each run, with the location at which the preceding WAL ends.
+    prior_ends: Vec<(SegmentId, LogLocation)>,
+    /// For each segment, the highest offset that a scanned commit reports as durable.
+    durable_ends: BTreeMap<SegmentId, u32>,
+    /// True once a torn write was found, which discards the rest of the last run.
+    is_truncated: bool,
+    /// Records that are not in the index yet.
+    batch: LoadBatch,
+    /// The deltas that no record in the index supersedes, and their number after the last merge.
+    deltas: Vec<(KeyId, RecordMeta)>,
+    merged_delta_count: usize,
+}
+
+impl<'a, D: Disk> Recovery<'a, D> {
+    pub(super) fn new(
+        store: &'a mut FileStorage<D>,
+        report: RecoveryReport,
+        options: RecoveryOptions,
+    ) -> Self {
+        Self {
+            store,
+            report,
+            cleared: Version::ZERO,
+            options,
+            prior_ends: Vec::new(),
+            durable_ends: BTreeMap::new(),
+            is_truncated: false,
+            batch: LoadBatch::with_capacity(0),
+            deltas: Vec::new(),
+            merged_delta_count: 0,
+        }
+    }
+
+    pub(super) fn run(
+        mut self,
+        segments: Vec<SegmentInfo>,
+    ) -> Result<RecoveryReport, RecoveryError> {
+        self.report.segment_count = segments.len();
+        self.prior_ends = segments.iter().filter_map(|it| Some((it.id, it.prior_end?))).collect();
+        let mut scans = BTreeMap::new();
+        for segment in segments.iter().filter(|it| it.trailer.is_none()) {
+            scans.insert(segment.id, self.scan_file(segment)?);
+        }
+        self.scan_half_sealed(&segments, &mut scans)?;
+        for location in scans.values().flat_map(|scan| &scan.durable_ends) {
+            let end = self.durable_ends.entry(location.segment).or_default();
+            *end = location.offset.max(*end);
+        }
+        let counts = segments.iter().filter_map(|it| Some(it.trailer?.record_count as usize));
+        self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
+        let mut scanned = BTreeMap::new();
+        for segment in &segments {
+            let Some(scan) = scans.remove(&segment.id) else { continue };
+            scanned.insert(segment.id, self.load_scanned(segment, scan));
+        }
+        let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
+        self.store.load_purges(sealed.clone())?;
+        let mut tocs = ReadAhead::new(sealed.map(toc_range));
+        for (done, segment) in (1..).zip(&segments) {
+            if let Some(entries) = scanned.remove(&segment.id) {
+                self.replay_segment(segment, entries.into_iter());
+            } else {
+                let disk = &mut self.store.log.disk;
+                let bytes =
+                    tocs.next(disk).map_err(|source| read_error(disk, segment.file, source))?;
+                self.load_sealed(segment, bytes.as_deref())?;
+                bytes.into_iter().for_each(|bytes| tocs.recycle(bytes));
+            }
+            self.log_progress(done);
+        }
+        self.merge_batch();
+        self.drop_cleared_deltas();
+        self.store.recover_deltas(std::mem::take(&mut self.deltas))?;
+        self.finish();
+        Ok(self.report)
+    }
+
+    /// Logs each completed tenth of the segments.
+    fn log_progress(&self, done: usize) {
+        let count = self.report.segment_count;
+        if count >= PROGRESS_SEGMENTS_MIN && (done * 10 / count) != ((done - 1) * 10 / count) {
+            tracing::info!(
+                directory = %self.store.directory,
+                segments = done, of = count, records = self.report.record_count,
+                "recovering the write-ahead log"
+            );
+        }
+    }
+
+    /// Scans an unsealed segment, and makes its records durable.
+    fn scan_file(&mut self, segment: &SegmentInfo) -> Result<Scan, RecoveryError> {
+        let bytes = read(&mut self.store.log.disk, segment.file, 0, segment.bytes)?;
+        let scanned = scan(segment.id, &bytes, &self.store.token_key);
+        if scanned.end > DATA_START {
+            self.sync(segment.file)?;
+        }
+        Ok(scanned)
+    }
+
+    /// Scans segments with an invalid table of contents that no commit reports as sealed: sealing
+    /// was interrupted. A valid table of contents may not be durable yet, so it is synced, because
+    /// new commits will report its segment as sealed.
+    fn scan_half_sealed(
+        &mut self,
+        segments: &[SegmentInfo],
+        scans: &mut BTreeMap<SegmentId, Scan>,
+    ) -> Result<(), RecoveryError> {
+        let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
+        let sealed_before = sealed_before.unwrap_or_default();
+        for segment in segments.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
+            let bytes = read_toc_bytes(&mut self.store.log.disk, segment)?;
+            if read_toc(segment.id, &bytes).is_none() {
+                scans.insert(segment.id, self.scan_file(segment)?);
+            } else {
+                self.sync(segment.file)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs a file, so that clients never see unsynced data left by a killed process.
+    fn sync(&mut self, file: FileId) -> Result<(), RecoveryError> {
+        let disk = &mut self.store.log.disk;
+        run_blocking(disk, Op::Sync { file })
+            .map(|_| ())
+            .map_err(|source| RecoveryError::Sync { file: disk.name(file), source })
+    }
+
+    /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
+    fn load_sealed(
+        &mut self,
+        segment: &SegmentInfo,
+        toc: Option<&[u8]>,
+    ) -> Result<(), RecoveryError> {
+        let trailer = segment.trailer.as_ref().expect("the segment is sealed");
+        self.store.log.version_max = self.store.log.version_max.max(trailer.version_max);
+        self.store.log.file_mut(segment.file).data_end = trailer.data_end;
+        if segment.token_key_id == self.store.token_key.id() {
+            match toc.and_then(|bytes| read_toc(segment.id, bytes)) {
+                Some(entries) if self.options.is_offline => {
+                    let entries: Vec<TocEntry> = entries.collect();
+                    if self.are_tokens_current(segment, &entries)? {
+                        self.replay_segment(segment, entries.into_iter());
+                        return Ok(());
+                    }
+                }
+                Some(entries) => {
+                    self.replay_segment(segment, entries);
+                    return Ok(());
+                }
+                None => self.report_damage(segment, segment.bytes, 0, DamagedPart::Toc),
+            }
+        }
+        let entries = self.scan_sealed(segment)?;
+        self.replay_segment(segment, entries.into_iter());
+        Ok(())
+    }
+
+    /// Returns true if the last token in a table of contents matches the store's token key. After a
+    /// node joins a cluster, its first segment and early snapshots still name the old key.
+    fn are_tokens_current(
+        &mut self,
+        segment: &SegmentInfo,
+        entries: &[TocEntry],
+    ) -> Result<bool, RecoveryError> {
+        let Some(last) = entries.iter().rfind(|entry| entry.kind.has_key()) else {
+            return Ok(true);
+        };
+        let at = last.offset as usize;
+        let from = at / BLOCK_BYTES * BLOCK_BYTES;
+        let to = (at + record_bytes_max(last.payload_bytes as usize)).next_multiple_of(BLOCK_BYTES);
+        let len = to.min(segment.bytes) - from;
+        let bytes = read(&mut self.store.log.disk, segment.file, from as u64, len)?;
+        let key = read_key(&bytes[at - from..]);
+        Ok(key.is_none_or(|key| self.store.token_key.token(key) == last.token))
+    }
+
+    /// Scans a sealed segment whose table of contents is corrupt or uses another token key.
+    fn scan_sealed(&mut self, segment: &SegmentInfo) -> Result<Vec<TocEntry>, RecoveryError> {
+        let trailer = segment.trailer.as_ref().expect("the segment is sealed");
+        let len = (trailer.data_end as usize).clamp(DATA_START, segment.bytes);
+        let len = len.next_multiple_of(BLOCK_BYTES);
+        let bytes = read(&mut self.store.log.disk, segment.file, 0, len)?;
+        let scanned = scan(segment.id, &bytes, &self.store.token_key);
+        for hole in &scanned.holes {
+            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+        }
+        // A scan reports a missing commit only if a valid one follows it.
+        if scanned.end < len {
+            self.report_damage(segment, scanned.end, len - scanned.end, DamagedPart::Records);
+        }
+        Ok(scanned.entries)
+    }
+
+    fn report_damage(
+        &mut self,
+        segment: &SegmentInfo,
+        offset: usize,
+        bytes: usize,
+        part: DamagedPart,
+    ) {
+        let file = self.store.log.disk.name(segment.file);
+        tracing::error!(
+            directory = %self.store.directory, file, segment = segment.id.0, offset, bytes,
+            what = %part, "the write-ahead log is damaged"
+        );
+        self.store.log.file_mut(segment.file).state = FileState::Damaged;
+        self.report.damages.push(Damage::new(file, Some(segment.id), offset, bytes, part));
+    }
+
+    /// Returns the valid entries of a scanned segment, loads the purges among them and starts
+    /// sealing it. Must be called in WAL order.
+    fn load_scanned(&mut self, segment: &SegmentInfo, scan: Scan) -> Vec<TocEntry> {
+        let was_durable = self.durable_ends.contains_key(&segment.id);
+        let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
+        if scan.end == DATA_START && is_intact && !was_durable {
+            // The segment has no commits.
+            self.store.log.push_free(segment.file);
+            self.report.segment_count -= 1;
+            return Vec::new();
+        }
+        self.report.scanned_count += 1;
+        let end = match self.known_end(segment.id) {
+            Some(known_end) => self.check_earlier_run(segment, &scan, known_end),
+            None => self.check_last_run(segment, &scan),
+        };
+        self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
+        self.store.log.file_mut(segment.file).data_end = size_u32(end);
+        let mut entries = scan.entries;
+        entries.retain(|entry| (entry.offset as usize) < end);
+        entries.iter().for_each(|entry| self.store.purges.replay(entry));
+        if self.store.log.file(segment.file).state != FileState::Damaged {
+            self.store.log.seal_recovered(segment.file, &entries);
+        }
+        entries
+    }
+
+    /// Adds the records of a segment to the load batch.
+    fn replay_segment(&mut self, segment: &SegmentInfo, entries: impl Iterator<Item = TocEntry>) {
+        let mut count = 0;
+        for entry in entries {
+            count += 1;
+            match self.replay_entry(segment.file, segment.id, &entry) {
+                Some(delta) if entry.kind == Kind::Delta => self.deltas.push(delta),
+                Some((key_id, meta)) => self.batch.add(key_id, &meta),
+                None => {}
+            }
+        }
+        if self.batch.len() + self.deltas.len() - self.merged_delta_count >= BATCH_LEN_MAX {
+            self.merge_batch();
+        }
+        self.report.record_count += count;
+        if count > 0 {
+            if segment.has_blank_copy {
+                let file = self.store.log.disk.name(segment.file);
+                let damage =
+                    Damage::new(file, Some(segment.id), 0, BLOCK_BYTES, DamagedPart::OneHeader);
+                self.report.damages.push(damage);
+            }
+            let end = LogLocation::new(segment.id, self.store.log.file(segment.file).data_end);
+            self.store.log.prior_end = self.store.log.prior_end.max(Some(end));
+        }
+    }
+
+    /// Returns the end of a segment as determined by an earlier recovery, or `usize::MAX` if that
+    /// found it complete. Returns `None` in the last run, which no recovery has seen yet.
+    fn known_end(&self, id: SegmentId) -> Option<usize> {
+        let (_, prior_end) = self.prior_ends.iter().find(|(first, _)| *first > id)?;
+        Some(match id.cmp(&prior_end.segment) {
+            Ordering::Less => usize::MAX,
+            Ordering::Equal => prior_end.offset as usize,
+            Ordering::Greater => DATA_START,
+        })
+    }
+
+    /// Returns the highest offset of a segment that a commit reports as durable.
+    fn durable_end(&self, id: SegmentId) -> usize {
+        self.durable_ends.get(&id).map_or(0, |offset| *offset as usize)
+    }
+
+    /// Returns the end of the valid data in a segment that an earlier recovery has examined. All
+    /// data before `known_end` was durable, so any gap in it is reported as corruption.
+    fn check_earlier_run(&mut self, segment: &SegmentInfo, scan: &Scan, known_end: usize) -> usize {
+        for hole in scan.holes.iter().filter(|hole| hole.offset < known_end) {
+            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+        }
+        let durable_end =
+            if known_end <= segment.bytes { known_end } else { self.durable_end(segment.id) };
+        if scan.end < durable_end {
+            self.report_damage(segment, scan.end, durable_end - scan.end, DamagedPart::Records);
+        }
+        scan.end.min(known_end)
+    }
+
+    /// Returns the end of the valid data in a segment of the last run. A gap in durable data is
+    /// reported as corruption. Any other is a torn write, and the WAL ends before its commit.
+    fn check_last_run(&mut self, segment: &SegmentInfo, scan: &Scan) -> usize {
+        let durable_end = self.durable_end(segment.id);
+        let is_later_durable = self.durable_ends.keys().any(|id| *id > segment.id);
+        let mut end = if self.is_truncated { DATA_START } else { scan.end };
+        for hole in &scan.holes {
+            if hole.offset < durable_end || (is_later_durable && hole.has_successor) {
+                self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+            } else {
+                end = end.min(hole.commit_at);
+                self.is_truncated = true;
+            }
+        }
+        if scan.end < durable_end || scan.has_damaged_tail {
+            let missing_bytes = durable_end.saturating_sub(scan.end);
+            self.report_damage(segment, scan.end, missing_bytes, DamagedPart::Records);
+        } else if end < scan.end {
+            self.report.torn_bytes += (scan.end - end) as u64;
+            tracing::info!(
+                directory = %self.store.directory,
+                file = self.store.log.disk.name(segment.file), offset = end,
+                "truncating a torn write that was never acknowledged as durable"
+            );
+        }
+        end
+    }
+
+    /// Applies an entry's side effects, and returns its record if it may be its key's newest.
+    // Inlined for the same reason as `LoadBatch::add`.
+    #[inline(always)]
+    fn replay_entry(
+        &mut self,
+        file: FileId,
+        id: SegmentId,
+        entry: &TocEntry,
+    ) -> Option<(KeyId, RecordMeta)> {
+        let store = &mut *self.store;
+        if entry.kind == Kind::Head {
+            let location = Location { file, offset: entry.offset };
+            let meta = HeadMeta { location, payload_bytes: entry.payload_bytes };
+            store.heads.insert(key_of(entry.token), meta);
+            return None;
+        }
+        if entry.kind.has_version() {
+            if entry.version.timestamp > self.options.cut {
+                return None;
+            }
+            store.log.version_max = store.log.version_max.max(entry.version);
+            let location = LogLocation::new(id, entry.offset);
+            if entry.kind.has_key() && store.purges.is_purged(entry.token, location) {
+                return None;
+            }
+        }
+        if entry.kind.shadows_older() {
+            let file_meta = store.log.file_mut(file);
+            file_meta.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
+            file_meta.tombstone_origin = file_meta.tombstone_origin.max(entry.origin);
+        }
+        if entry.kind == Kind::Clear {
+            self.cleared = self.cleared.max(entry.version);
+        }
+        if !entry.kind.has_key() {
+            return None;
+        }
+        // A cleared image may be the base of a later delta, so the clear is applied at the end.
+        if !store.range.contains(entry.token) {
+            return None;
+        }
+        let position = store.range.position(entry.token);
+        let key_id = KeyId { position, fingerprint: entry.fingerprint };
+        Some((key_id, entry_meta(file, entry)))
+    }
+
+    /// Merges the batched records into the index, keeping the newest record of each key.
+    fn merge_batch(&mut self) {
+        let store = &mut *self.store;
+        let mut index = std::mem::replace(&mut store.index, Index::without_partitions());
+        index.merge(&mut self.batch, &mut |merged| match merged {
+            MergeEvent::Added(meta) => store.mark_live(meta),
+            MergeEvent::Superseded(meta) => store.mark_dead(meta),
+        });
+        store.index = index;
+        assert_eq!(self.batch.len(), 0, "the merge drains the batch");
+        self.deltas.retain(|(key_id, it)| {
+            store.index.find(*key_id).is_none_or(|newest| newest.version < it.version)
+        });
+        self.merged_delta_count = self.deltas.len();
+    }
+
+    /// Drops the chains that a clear has ended. Compaction may have removed parts of them.
+    fn drop_cleared_deltas(&mut self) {
+        if self.cleared > Version::ZERO {
+            let later = self.deltas.iter().filter(|(_, it)| it.version > self.cleared);
+            let surviving: BTreeSet<KeyId> = later.map(|it| it.0).collect();
+            self.deltas.retain(|it| surviving.contains(&it.0));
+        }
+    }
+
+    /// Applies the latest clear, drops tombstones if the store keeps none, and sets the floor.
+    fn finish(&mut self) {
+        let store = &mut *self.store;
+        if self.cleared > Version::ZERO {
+            store.index.clear(self.cleared);
+            let mut live = Vec::new();
+            store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| live.push(meta));
+            store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
+            live.iter().for_each(|meta| store.add_live_bytes(meta));
+        }
+        store.add_live_head_bytes();
+        store.add_live_delta_bytes();
+        if store.tombstones == Tombstones::Drop {
+            let mut tombstones = Vec::new();
+            store.index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| {
+                if meta.is_tombstone {
+                    tombstones.push((key_id, meta));
+                }
+            });
+            for (key_id, meta) in tombstones {
+                store.unindex_tombstone(key_id, &meta);
+            }
+            store.floor = store.log.version_max;
+        }
+        store.floor = store.floor.max(self.cleared);
+        // The floor in later headers does not prove that cleared records are gone: the clear record
+        // may be corrupt, or was not durable when those segments began.
+        store.cleared = self.cleared;
+        store.log.floor = store.floor;
+    }
+}
