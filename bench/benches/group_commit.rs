@@ -129,6 +129,7 @@ fn on_disk(directory: &Path) -> Shard {
     let sync_method = probe(directory).expect("the directory supports durable writes").method;
     let io = IoPort::new();
     let disk = DiskOptions {
+        loss: gridkv_storage::LossPolicy::default(),
         directory: directory.to_owned(),
         io: io.clone(),
         cache_bytes_max: CACHE_BYTES,

@@ -65,9 +65,9 @@ mod table;
 
 pub use arena::{ReceiveBuffer, ReceivePool};
 pub use backend::{
-    Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, HeadKey, KeyOrder,
-    KeyRange, Keyspace, Log, LogPosition, LogStats, Lookup, Observer, OnDisk, Options, Patch,
-    ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
+    Accepted, Applied, DataLoss, DiskOptions, Durability, Entry, Error, Eviction, HeadKey,
+    KeyOrder, KeyRange, Keyspace, Log, LogPosition, LogStats, Lookup, LossPolicy, Observer, OnDisk,
+    Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
     SHARED_VALUE_BYTES_MIN, Stats, Step, Storage, StoreEvent, Ticket, Tombstones, shared,
 };
 pub use bytes::Bytes;

@@ -188,6 +188,7 @@ impl Handle {
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(describe_stalls(&cores));
+        health.degraded.extend(describe_damage(&cores));
         health.degraded.extend(Snapshots::of(self.node()).problems());
         health.degraded.extend(fullness_reason);
         if is_disk_full {
@@ -360,6 +361,7 @@ struct CoreHealth {
     disk_hang: Option<Duration>,
     /// Shards whose WAL has failed.
     failed_shards: Vec<u16>,
+    damaged_shards: Vec<u16>,
     unready: Vec<UnreadyReason>,
     fullness_reason: Option<&'static str>,
     is_disk_full: bool,
@@ -373,6 +375,12 @@ impl CoreHealth {
         let count = |it: &_| if let UnreadyReason::NoQuorum(count) = *it { count } else { 0 };
         self.unready.iter().map(count).sum()
     }
+}
+
+fn describe_damage(cores: &[CoreHealth]) -> Option<String> {
+    let shards: Vec<&u16> = cores.iter().flat_map(|core| &core.damaged_shards).collect();
+    (!shards.is_empty())
+        .then(|| format!("these shards have damaged data: {shards:?}; see the node's log"))
 }
 
 fn describe_outage(unreachable_count: u16, unwritable_count: u16) -> Option<String> {
@@ -403,6 +411,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
     CoreHealth {
         disk_hang: shards.iter().filter(|it| it.is_disk_hung()).map(Shard::disk_wait).max(),
         failed_shards: failed_shards.collect(),
+        damaged_shards: shards.iter().filter(|it| it.is_damaged()).map(Shard::index).collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready_reasons(now, shards)),
         fullness_reason: shards.capacity_warning(),
         is_disk_full: shards.iter().any(Shard::is_disk_full),

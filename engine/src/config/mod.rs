@@ -133,6 +133,8 @@ pub struct Config {
     pub sync: Option<SyncMethod>,
     /// Duration of one background pass that checks all files for damage; `None` to disable.
     pub scrub_interval: Option<Duration>,
+    /// Lets a standalone node start although its files may have lost acknowledged writes.
+    pub accepts_loss: bool,
     /// Memory limit for records and index, in bytes; `None` for no limit.
     pub max_memory: Option<u64>,
     /// The eviction policy applied when `max_memory` is reached.
@@ -241,6 +243,7 @@ impl Default for Config {
             segment: 0,
             sync: None,
             scrub_interval: None,
+            accepts_loss: false,
             max_memory: None,
             eviction: Eviction::Refuse,
             max_value: 0,

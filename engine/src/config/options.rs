@@ -140,6 +140,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "WAL sync method (auto: the faster one)";
     Storage "scrub_interval": "TIME|off" = "7days", scrub_interval: Or("off", POSITIVE_TIME),
         "how often all files are checked for damage, in the background";
+    Storage "accept_loss": "true|false" = "false", accepts_loss: BOOLEAN,
+        "start a standalone node although files are missing or damaged; set it for one start only";
     Storage "snapshot_every": "TIME|off" = "off", snapshot_every: Or("off", TIME),
         "interval between automatic snapshots";
     Storage "snapshot_keep": "N" = "7", snapshot_keep: Number(1, 100_000),

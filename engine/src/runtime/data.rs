@@ -1,9 +1,9 @@
 //! The data directory of a node with an on-disk backend.
 
 use gridkv_cluster::TokenKey;
-use gridkv_storage::DiskOptions;
 use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
+use gridkv_storage::{DiskOptions, LossPolicy};
 
 use crate::config::Config;
 use crate::error::OpenError;
@@ -13,6 +13,7 @@ pub(crate) struct DataDir {
     directory: Directory,
     sync_method: SyncMethod,
     space: SharedSpace,
+    is_member: bool,
 }
 
 impl DataDir {
@@ -64,7 +65,8 @@ impl DataDir {
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        Ok(Self { directory, sync_method: method, space: SharedSpace::default() })
+        let is_member = config.cluster.address.is_some() && was_member(&directory);
+        Ok(Self { directory, sync_method: method, space: SharedSpace::default(), is_member })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -85,6 +87,22 @@ impl DataDir {
             sync_method: self.sync_method,
             scrub_interval: config.scrub_interval.unwrap_or_default(),
             space: self.space.clone(),
+            loss: LossPolicy {
+                expects_ledger: self.directory.has_extents(),
+                is_fatal: !self.is_member && !config.accepts_loss,
+            },
+        }
+    }
+
+    /// Returns true if the node starts as a member, which recovers lost writes from its peers.
+    pub(crate) const fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    /// Records that all shards have ledgers. After a failure, the next start tries again.
+    pub(crate) fn require_ledgers(&self) {
+        if let Err(error) = self.directory.require_ledgers() {
+            tracing::warn!(%error, "the loss of all files of a shard would go unnoticed");
         }
     }
 }

@@ -59,3 +59,17 @@ pub enum Error {
         value_bytes: usize,
     },
 }
+
+/// A store was not opened because it may have lost durable writes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{directory} may have lost acknowledged writes ({evidence}): put the original files back, \
+     restore a snapshot into a new directory, or start once with `--accept-loss`, after which keys \
+     may be missing or have earlier values"
+)]
+pub struct DataLoss {
+    /// Path of the store's directory.
+    pub directory: String,
+    /// Describes what is missing or damaged.
+    pub evidence: String,
+}

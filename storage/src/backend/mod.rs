@@ -42,14 +42,14 @@ use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
-pub use self::error::{Error, ReadError};
+pub use self::error::{DataLoss, Error, ReadError};
 pub use self::eviction::Eviction;
 pub use self::head_key::HeadKey;
 pub use self::key_range::{KeyOrder, KeyRange};
 pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
-pub use self::options::{DiskOptions, Durability, Options, Tombstones};
-pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
+pub use self::options::{DiskOptions, Durability, LossPolicy, Options, Tombstones};
+pub use self::record::{Applied, Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::recovery_point::{Marker, RecoveryPoint, Revocable, ShardMarkers};
 pub use self::reservation::{Reservation, Reservations};
 pub use self::reserve::Reserve;
@@ -80,18 +80,6 @@ pub enum Step<T> {
     /// Records must be read from disk first. When the ticket is ready, repeat the call with the
     /// same arguments and then release the ticket.
     Loading(Ticket),
-}
-
-/// The result of applying a mutation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applied {
-    /// The mutation was newer than the stored record and was applied.
-    Won {
-        /// True if it replaced a live value.
-        replaced: bool,
-    },
-    /// The store already has this version or a newer one. Nothing changed.
-    Superseded,
 }
 
 /// Point reads and writes on the records of one shard.
@@ -404,6 +392,22 @@ pub trait Log {
     fn closed_segments(&self) -> Option<Vec<String>> {
         None
     }
+
+    /// Returns true while the store has yet to write the metadata of a [closed
+    /// segment](Log::closed_segments), without which a copy of it cannot be verified.
+    fn is_sealing(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Returns true if the store has a *ledger*: a durable record of how much it has written, by
+    /// which it detects missing and shortened files. See [`LossPolicy`].
+    fn has_ledger(&self) -> bool {
+        false
+    }
+
+    /// Resets [`LogStats::lost_count`], because the lost writes have been recovered or given up.
+    /// This becomes durable in the background. Until then, every restart reports the loss again.
+    fn accept_loss(&mut self) {}
 
     /// Returns the WAL's statistics, or `None` for a store without a WAL.
     fn log_stats(&self) -> Option<LogStats> {

@@ -56,6 +56,18 @@ pub struct DiskOptions {
     pub scrub_interval: Duration,
     /// Free space accounting shared by the WALs of all shards on the same disk.
     pub space: SharedSpace,
+    /// Determines how the store detects and handles lost writes when it is opened.
+    pub loss: LossPolicy,
+}
+
+/// Determines how a store detects and handles the loss of durable writes when it is opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LossPolicy {
+    /// True if the store [had a ledger](super::Log::has_ledger), so that its absence is a loss.
+    pub expects_ledger: bool,
+    /// True if a store with a loss fails to open, with [`DataLoss`](super::DataLoss). Otherwise it
+    /// reports the loss in [`LogStats::lost_count`](super::LogStats::lost_count).
+    pub is_fatal: bool,
 }
 
 /// Determines when a write is acknowledged.

@@ -75,3 +75,15 @@ impl std::fmt::Debug for Patch<'_> {
         f.debug_struct("Patch").field("version", &self.version).finish_non_exhaustive()
     }
 }
+
+/// The result of applying a mutation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// The mutation was newer than the stored record and was applied.
+    Won {
+        /// True if it replaced a live value.
+        replaced: bool,
+    },
+    /// The store already has this version or a newer one. Nothing changed.
+    Superseded,
+}

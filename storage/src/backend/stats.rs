@@ -94,7 +94,10 @@ pub struct LogStats {
     pub damaged_count: u64,
     /// Known corrupt records that have not been repaired, replaced or deleted yet.
     pub unrepaired_count: u64,
-    /// Corrupt regions found during recovery in which an unknown number of records was lost.
+    /// Files that are known to be damaged and that compaction has not replaced yet.
+    pub damaged_file_count: u64,
+    /// Places in which recovery found that an unknown number of records was lost. See
+    /// [`Log::accept_loss`](super::Log::accept_loss).
     pub lost_count: u64,
     /// Bytes that the scrub has read and found intact.
     pub scrubbed_bytes: u64,
@@ -136,6 +139,7 @@ impl LogStats {
         self.read_count += other.read_count;
         self.damaged_count += other.damaged_count;
         self.unrepaired_count += other.unrepaired_count;
+        self.damaged_file_count += other.damaged_file_count;
         self.lost_count += other.lost_count;
         self.scrubbed_bytes += other.scrubbed_bytes;
         self.read_error_count += other.read_error_count;

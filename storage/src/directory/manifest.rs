@@ -34,6 +34,9 @@ use super::{DirectoryError, DirectorySettings, is_valid_segment_size};
 pub(super) const FORMAT: u64 = 2;
 /// The format if the token secret places database 0 in one slot, which release 0.3.0 would ignore.
 const FORMAT_SINGLE_DATABASE: u64 = 3;
+/// The format once the extent of every log is recorded: by a ledger in a data directory, which release
+/// 0.4.0 would not update, and by the trailer of every segment in a snapshot.
+const FORMAT_WITH_EXTENTS: u64 = 4;
 
 fn format_for(token_secret: &[u8; TokenKey::BYTES]) -> u64 {
     match DatabaseZero::of_secret(token_secret) {
@@ -97,7 +100,16 @@ impl Manifest {
     }
 
     pub(super) fn with_token_secret(&self, secret: [u8; TokenKey::BYTES]) -> Self {
-        Self { format: format_for(&secret), token_secret: Secret(secret), ..self.clone() }
+        let format = if self.has_extents() { self.format } else { format_for(&secret) };
+        Self { format, token_secret: Secret(secret), ..self.clone() }
+    }
+
+    pub(super) const fn has_extents(&self) -> bool {
+        self.format == FORMAT_WITH_EXTENTS
+    }
+
+    pub(super) fn with_extents(&self) -> Self {
+        Self { format: FORMAT_WITH_EXTENTS, ..self.clone() }
     }
 
     /// Serializes the manifest, including its checksum line.
@@ -107,8 +119,8 @@ impl Manifest {
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = match unseal(bytes, FORMAT) {
-            Err(ManifestError::Format(FORMAT_SINGLE_DATABASE)) => {
-                unseal(bytes, FORMAT_SINGLE_DATABASE)
+            Err(ManifestError::Format(format @ (FORMAT_SINGLE_DATABASE | FORMAT_WITH_EXTENTS))) => {
+                unseal(bytes, format)
             }
             parsed => parsed,
         }?;

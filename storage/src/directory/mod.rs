@@ -309,6 +309,26 @@ impl Directory {
         self.is_new
     }
 
+    /// Returns true if every shard had a [ledger](crate::Log::has_ledger) when the directory was
+    /// opened. In a snapshot, it means that all segments were sealed.
+    pub fn has_extents(&self) -> bool {
+        self.manifest.has_extents()
+    }
+
+    /// Durably records that every shard has a ledger, so that a shard without any files is no longer
+    /// taken for a new one. Releases up to 0.4.0 then refuse the directory.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`] if the manifest cannot be replaced. The directory remains usable.
+    pub fn require_ledgers(&self) -> Result<(), DirectoryError> {
+        match read_manifest(&self.path)? {
+            Some(stored) if stored.has_extents() => Ok(()),
+            Some(stored) => write_manifest(&self.path, &stored.with_extents()),
+            None => Err(DirectoryError::Absent { path: self.path.clone() }),
+        }
+    }
+
     /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
@@ -369,8 +389,7 @@ impl Directory {
         let created_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
         let manifest = Manifest::new(settings, Self::format_id(id), created_ms);
-        replace(&path.join(MANIFEST), ".tmp", Access::Default, manifest.to_text().as_bytes())
-            .map_err(|error| io(error.action, &error.path)(error.source))?;
+        write_manifest(path, &manifest)?;
         Ok(Self { path: path.to_owned(), manifest, is_new: true, _lock: Some(lock) })
     }
 }
@@ -467,6 +486,11 @@ fn entry_names(path: &Path) -> Result<Vec<String>, DirectoryError> {
     }
     names.sort_unstable();
     Ok(names)
+}
+
+fn write_manifest(path: &Path, manifest: &Manifest) -> Result<(), DirectoryError> {
+    replace(&path.join(MANIFEST), ".tmp", Access::Default, manifest.to_text().as_bytes())
+        .map_err(|error| io(error.action, &error.path)(error.source))
 }
 
 /// Reads the manifest. Returns `None` if the file does not exist.

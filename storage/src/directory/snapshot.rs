@@ -228,9 +228,8 @@ struct ListedFile {
 }
 
 impl Directory {
-    /// Takes a snapshot of closed WAL segments, which must not be deleted during the call. The only
-    /// writes still allowed to them are the metadata that speeds up opening them. `is_cancelled` is
-    /// checked before each file.
+    /// Takes a snapshot of closed WAL segments, which must not be deleted during the call. None may
+    /// [await its metadata](crate::Log::is_sealing). `is_cancelled` is checked before each file.
     ///
     /// Blocks on disk I/O, so it must not run on a core's thread.
     ///
@@ -295,7 +294,7 @@ impl Directory {
             sync_directory(&to)?;
             list.shards.push(ListedShard { files });
         }
-        let manifest = self.manifest.with_token_secret(spec.token_key.secret());
+        let manifest = self.manifest.with_token_secret(spec.token_key.secret()).with_extents();
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
         spec.catalog.map_or(Ok(()), |it| write_durably(&partial.join(CATALOG), it))?;
         write_durably(&partial.join(SNAPSHOT), to_sealed_toml(&list).as_bytes())?;

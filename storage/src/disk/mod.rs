@@ -49,12 +49,23 @@ pub struct FileId(pub u32);
 impl FileId {
     /// The checkpoint file, which speeds up the next startup.
     pub const CHECKPOINT: Self = Self(u32::MAX);
+    /// The two names of the ledger, which lists the segments. It changes its name when it grows.
+    pub const LEDGERS: [Self; 2] = [Self(u32::MAX - 2), Self(u32::MAX - 1)];
+
+    /// Returns true unless this is the checkpoint or a ledger.
+    #[must_use]
+    pub const fn is_log(self) -> bool {
+        self.0 < Self::LEDGERS[0].0
+    }
 
     /// Returns the name of the file within its directory.
     #[must_use]
     pub fn name(self) -> String {
         if self == Self::CHECKPOINT {
             return CHECKPOINT_NAME.to_owned();
+        }
+        if let Some(index) = Self::LEDGERS.iter().position(|it| *it == self) {
+            return format!("ledger-{index}");
         }
         format!("{:010}.log", self.0)
     }

@@ -33,7 +33,13 @@ impl Damage {
 
     /// Returns true if records may have been lost without any other trace.
     pub(super) fn loses_records(&self) -> bool {
-        !matches!(self.part, DamagedPart::Toc | DamagedPart::OneHeader)
+        !matches!(
+            self.part,
+            DamagedPart::Toc
+                | DamagedPart::OneHeader
+                | DamagedPart::ListedHeaders
+                | DamagedPart::KnownRecords
+        )
     }
 }
 
@@ -52,6 +58,18 @@ pub enum DamagedPart {
     BothHeaders,
     /// The segment number, which another file also has. This file is ignored.
     DuplicateSegment,
+    /// Both copies of the header of a sealed segment. The ledger identifies the segment.
+    ListedHeaders,
+    /// The whole segment: its file is missing, or holds something else.
+    Segment,
+    /// The end of the file, which was truncated or overwritten.
+    Tail,
+    /// The ledger, without which the loss of other files cannot be ruled out.
+    Ledger,
+    /// Records whose loss an earlier recovery has reported.
+    KnownRecords,
+    /// Records whose loss an earlier recovery has reported, and that nobody has accepted.
+    UnacceptedLoss,
 }
 
 impl fmt::Display for DamagedPart {
@@ -63,8 +81,13 @@ impl fmt::Display for DamagedPart {
                 "the table of contents, which does not match the segment's records"
             }
             Self::OneHeader => "one of the two headers of the segment",
-            Self::BothHeaders => "the header of the segment",
+            Self::BothHeaders | Self::ListedHeaders => "the header of the segment",
             Self::DuplicateSegment => "the segment number, which another file also has",
+            Self::Segment => "the whole segment, which is missing",
+            Self::Tail => "the end of the segment, which is missing",
+            Self::Ledger => "the list of segments, which is missing or unreadable",
+            Self::KnownRecords => "records whose loss has been reported before",
+            Self::UnacceptedLoss => "records that an earlier start found missing",
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use super::format::{FORMAT, FORMAT_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
+use crate::backend::DataLoss;
 
 /// A store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +44,9 @@ pub enum RecoveryError {
         /// The requested size, in bytes.
         bytes: u32,
     },
-    /// The length of a file differs from the length in its header.
+    /// A file is longer than its header states, or that length is invalid.
     #[error(
-        "{file} has {found} bytes instead of {expected}: it was truncated, or belongs to another \
+        "{file} has {found} bytes instead of {expected}: it was extended, or belongs to another \
          store"
     )]
     SizeMismatch {
@@ -56,6 +57,9 @@ pub enum RecoveryError {
         /// The length according to the header, in bytes.
         expected: u64,
     },
+    /// Durable writes may have been lost.
+    #[error(transparent)]
+    Loss(DataLoss),
     /// The new segment could not be written.
     #[error("cannot start a new WAL segment")]
     StartSegment(#[source] io::Error),

@@ -9,8 +9,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `format` | the on-disk format of a segment |
-//! | `log` | appends, group commit, segment files |
+//! | `format` | the on-disk format of a segment and of the ledger |
+//! | `log` | appends, group commit, segment files, the ledger |
 //! | `admission` | the claim of each write on scarce disk space and memory |
 //! | `dirty` | logging changes as deltas, and the records that depend on them |
 //! | `index` | the location of each key's record, in 26 bytes per key |
@@ -167,6 +167,8 @@ pub struct FileStorage<D> {
     pending_samples: VecDeque<KeyId>,
     /// Wall-clock time of the latest call that supplied one, for background work.
     now: WallTime,
+    /// Records that had expired by this time may have left the index, in this run or an earlier one.
+    expired_through: WallTime,
     /// The statistics that count events since the last reset. Sizes are computed on demand.
     counters: Stats,
     observer: Option<Observer>,

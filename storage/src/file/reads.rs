@@ -14,7 +14,6 @@ use super::format::{
     record_bytes_max,
 };
 use super::index::{KeyId, Location, RecordMeta};
-use super::log::FileState;
 use super::{FileStorage, is_expired};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId, zeroed};
@@ -345,10 +344,7 @@ impl<D: Disk> FileStorage<D> {
             tracing::error!(directory = %self.directory, file, offset, "a record is damaged");
         }
         self.request_images();
-        let state = &mut self.log.file_mut(location.file).state;
-        if *state == FileState::Sealed {
-            *state = FileState::Damaged;
-        }
+        self.log.mark_damaged(location.file);
         ReadError::Damaged { file, offset }
     }
 

@@ -179,6 +179,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
             if self.log.pending_position(meta.location).is_none() {
                 self.unindex_tombstone(key_id, &meta);
                 self.index.shrink(key_id.position);
+                self.log.record_collection(through);
             }
         }
         next.and_then(|position| self.range.token_at(position))

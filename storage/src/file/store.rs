@@ -23,7 +23,7 @@ use crate::backend::{
     ReadError, Record, Records, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket,
     Tombstones, apply_admitted,
 };
-use crate::disk::{BLOCK_BYTES, Disk};
+use crate::disk::{BLOCK_BYTES, Disk, parse_file_name};
 use crate::memory::check_size;
 
 /// The number of keys whose cache entries a scan prefetches together.
@@ -397,6 +397,8 @@ impl<D: Disk> Log for FileStorage<D> {
         self.quiesce();
         self.log.close();
         self.quiesce();
+        self.log.ledger.request_write();
+        self.quiesce();
         self.drop_durable_tombstones();
         self.write_checkpoint();
     }
@@ -423,6 +425,21 @@ impl<D: Disk> Log for FileStorage<D> {
         Some(closed.map(|(number, _)| self.log.disk.name(number)).collect())
     }
 
+    fn is_sealing(&self, name: &str) -> bool {
+        let file = parse_file_name(name).and_then(|it| *self.log.files.get(it.0 as usize)?);
+        file.is_some_and(|it| it.state == FileState::Sealing)
+    }
+
+    fn has_ledger(&self) -> bool {
+        self.log.ledger.is_durable()
+    }
+
+    fn accept_loss(&mut self) {
+        if std::mem::take(&mut self.lost_count) > 0 {
+            self.log.ledger.accept_loss();
+        }
+    }
+
     fn log_stats(&self) -> Option<LogStats> {
         let files = || self.log.files.iter().flatten();
         Some(LogStats {
@@ -433,6 +450,7 @@ impl<D: Disk> Log for FileStorage<D> {
             read_count: self.reads.read_count,
             damaged_count: self.damaged_count,
             unrepaired_count: self.damaged_locations.len() as u64,
+            damaged_file_count: self.damaged_file_count(),
             lost_count: self.lost_count,
             scrubbed_bytes: self.scrub.verified_bytes,
             read_error_count: self.reads.error_count,

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `record` | the encoding of keys and values in the trees |
 //! | `resident` | records that must stay in memory |
+//! | `ledger` | detecting lost batches |
 //! | `loads` | tickets and the operations that they wait for |
 //! | `range_scan` | scans in key order |
 //! | `scan` | scans in token order |
@@ -37,6 +38,7 @@
 //! prefetch the next blocks.
 
 mod admission;
+mod ledger;
 mod loads;
 mod range_scan;
 mod record;
@@ -60,6 +62,7 @@ use fastrand::Rng;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
+use self::ledger::{LOSS_KEY, Ledger};
 use self::loads::Loads;
 use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
@@ -69,9 +72,9 @@ use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind
 use self::trees::{DiskUsage, Trees};
 use self::undo::Undo;
 use crate::backend::{
-    Applied, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition, LogStats,
-    Observer, Options, ReadError, Records as _, RemovalCause, Reservations, Stats, Storage,
-    StoreEvent, Ticket, Tombstones,
+    Applied, DataLoss, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition,
+    LogStats, Observer, Options, ReadError, Records as _, RemovalCause, Reservations, Stats,
+    Storage, StoreEvent, Ticket, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Wakeup;
@@ -137,6 +140,9 @@ pub(crate) struct LsmStorage {
     /// The disk space at the last check.
     usage: DiskUsage,
     has_failed: bool,
+    has_ledger: bool,
+    /// True if batches have been lost, until that is accepted.
+    has_loss: bool,
     /// The key in `expiries` at which the expiry sweep resumes.
     expiry_cursor: Vec<u8>,
     /// The earliest expiry key in the batch that is being written.
@@ -190,8 +196,12 @@ pub(crate) fn backend() -> Backend {
         let Some(disk) = &options.disk else {
             return Err(failed("the `lsm` backend requires a data directory".into()));
         };
-        let store = LsmStorage::open(options, disk, readers)
-            .map_err(|error| failed(format!("{}: {error}", disk.directory.display()).into()))?;
+        let store = LsmStorage::open(options, disk, readers).map_err(|error| match error {
+            fjall::Error::Io(error) if error.get_ref().is_some_and(|it| it.is::<DataLoss>()) => {
+                failed(error.into())
+            }
+            error => failed(format!("{}: {error}", disk.directory.display()).into()),
+        })?;
         Ok(Box::new(store) as Box<dyn Storage>)
     })
 }
@@ -202,27 +212,41 @@ fn is_foreign(directory: &Path) -> io::Result<bool> {
     Ok(entries.iter().any(|entry| entry.file_name() != LSM_DIRECTORY))
 }
 
+/// Returns the size of the block cache, which is fixed when the trees are opened.
+fn block_cache_bytes(options: &Options, disk: &DiskOptions) -> u64 {
+    let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
+    let cache_bytes = disk.cache_bytes_max - disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
+    cache_bytes.min(allowed_bytes)
+}
+
+/// Opens and verifies the trees of a store, and completes an interrupted clear.
+fn recover(options: &Options, disk: &DiskOptions) -> fjall::Result<(Trees, Ledger, StoreState)> {
+    if is_foreign(&disk.directory)? {
+        return Err(io::Error::other("its records were written by another backend").into());
+    }
+    let directory = disk.directory.join(LSM_DIRECTORY);
+    ledger::verify_trees(&directory, disk.loss)?;
+    let trees = threads::open_trees(&directory, block_cache_bytes(options, disk))?;
+    if trees.read_state()?.is_some_and(|it| it.is_clearing) {
+        trees.clear()?;
+    }
+    let ledger = Ledger::open(&directory, &trees, disk.loss)?;
+    let state = trees.read_state()?.unwrap_or_default();
+    Ok((trees, ledger, state))
+}
+
 impl LsmStorage {
     fn open(options: &Options, disk: &DiskOptions, readers: Readers) -> fjall::Result<Self> {
-        if is_foreign(&disk.directory)? {
-            return Err(io::Error::other("its records were written by another backend").into());
-        }
-        let directory = disk.directory.join(LSM_DIRECTORY);
+        let (trees, ledger, state) = recover(options, disk)?;
         let record_cache_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
-        // The size of the block cache is fixed when the trees are opened.
-        let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
-        let block_cache_bytes = (disk.cache_bytes_max - record_cache_bytes).min(allowed_bytes);
-        let trees = threads::open_trees(&directory, block_cache_bytes)?;
-        let state = trees.read_state()?.unwrap_or_default();
-        if state.is_clearing {
-            trees.clear()?;
-        }
         let (completion, receiver) = mpsc::channel();
         // Without a wakeup channel, the core polls for completions in its next iteration.
         let (wakeup, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
         let replies = ReplySender { completion, wakeup_sender };
         let mut store = Self {
-            writer: Writer::start(trees.clone(), replies.clone())?,
+            has_ledger: ledger.has_file(),
+            has_loss: trees.state.contains_key(LOSS_KEY)?,
+            writer: Writer::start(trees.clone(), ledger, replies.clone())?,
             pending: PendingBatch::new(&trees),
             undo: Undo::open(&trees)?,
             usage: trees.usage(),
@@ -231,13 +255,13 @@ impl LsmStorage {
             replies,
             completions: receiver,
             wakeup,
-            directory,
+            directory: disk.directory.join(LSM_DIRECTORY),
             range: options.range,
             token_key: options.token_key.clone(),
             tombstones: options.tombstones,
             durability: disk.durability,
             cache_bytes_max: record_cache_bytes,
-            block_cache_bytes,
+            block_cache_bytes: block_cache_bytes(options, disk),
             memory_bytes_max: None,
             resident: ResidentSet::default(),
             cache: MemoryStorage::new_cache(options, record_cache_bytes),
@@ -569,6 +593,10 @@ impl LsmStorage {
     /// Counts and logs a failed read, and returns the error for the reader.
     fn report_read_error(&mut self, error: &fjall::Error) -> ReadError {
         self.log_counters.read_error_count += 1;
+        if matches!(error, fjall::Error::Storage(it) if !matches!(it, fjall::LsmError::Io(_))) {
+            // fjall does not name the file, so all damage counts as one.
+            self.log_counters.damaged_file_count = 1;
+        }
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }
     }

@@ -273,16 +273,27 @@ impl Log for LsmStorage {
         self.finish_writes();
     }
 
+    fn has_ledger(&self) -> bool {
+        self.has_ledger
+    }
+
+    fn accept_loss(&mut self) {
+        if std::mem::take(&mut self.has_loss) {
+            self.pending.batch.remove(&self.trees.state, super::LOSS_KEY);
+            self.append();
+        }
+    }
+
     fn log_stats(&self) -> Option<LogStats> {
         let trees = &self.trees;
         Some(LogStats {
             disk_bytes: self.usage.used_bytes,
             live_bytes: self.state.totals.payload_bytes,
             segment_count: self.usage.table_count,
-            damaged_count: self.damaged_count.get(),
+            damaged_count: self.damaged_count.get() + u64::from(self.has_loss),
             // A block that cannot be read is never rewritten.
             unrepaired_count: self.damaged_count.get(),
-            lost_count: u64::from(self.recovered_heads.is_none()),
+            lost_count: u64::from(self.recovered_heads.is_none() || self.has_loss),
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),

@@ -23,6 +23,7 @@ fn options(directory: &Path, durability: Durability, options: &Options) -> Optio
         sync_method: SyncMethod::Fdatasync,
         scrub_interval: Duration::ZERO,
         space: SharedSpace::default(),
+        loss: crate::LossPolicy::default(),
     };
     Options { disk: Some(disk), ..options.clone() }
 }
@@ -447,5 +448,54 @@ fn open_batch_is_written_as_a_whole() {
             values,
             if is_ended { [new.clone(), new] } else { [Some(b"old".to_vec()), None] }
         );
+    }
+}
+
+fn open_with(directory: &TempDir, is_fatal: bool) -> Result<Box<dyn Storage>, OpenError> {
+    let requested = contract::options(Tombstones::Drop);
+    let mut options = options(directory.path(), Durability::Commit, &requested);
+    options.disk.as_mut().unwrap().loss = crate::LossPolicy { expects_ledger: true, is_fatal };
+    Registry::new().get("lsm").unwrap().open(&options)
+}
+
+#[test]
+#[ignore = "slow"]
+fn lost_batches_are_reported_until_accepted() {
+    for fault in 0..6 {
+        let directory = tempfile::tempdir().unwrap();
+        let journal = directory.path().join("lsm/0.jnl");
+        // Opening a store trims its journal to the end of the last batch.
+        let ends = [1, 2, 3].map(|number: u8| {
+            let mut store = open(&directory, Tombstones::Drop);
+            set(&mut *store, &[number], b"value", number.into());
+            store.close();
+            drop(store);
+            drop(open_with(&directory, true).unwrap());
+            journal.metadata().unwrap().len() as usize
+        });
+        let mut bytes = fs::read(&journal).unwrap();
+        match fault {
+            0 => bytes.truncate(ends[1]),
+            1 => bytes[ends[1]..].fill(0),
+            // These stand for the end of an earlier journal, and for all of the first.
+            2 => drop(bytes.drain(ends[0]..ends[1])),
+            3 => drop(bytes.drain(..ends[0])),
+            4 => fs::remove_file(directory.path().join("lsm/keyspaces/1/current")).unwrap(),
+            _ => fs::remove_file(directory.path().join("lsm/ledger")).unwrap(),
+        }
+        fs::write(&journal, bytes).unwrap();
+        let kept_count = if fault < 4 { 2 } else { 3 };
+        for _ in 0..2 {
+            assert!(open_with(&directory, true).is_err(), "fault {fault}");
+            let store = open_with(&directory, false).unwrap();
+            assert_eq!(store.log_stats().unwrap().lost_count, 1);
+            assert_eq!(store.stats().key_count, kept_count);
+        }
+        let mut store = open_with(&directory, false).unwrap();
+        store.accept_loss();
+        store.close();
+        drop(store);
+        let key_count = open_with(&directory, true).unwrap().stats().key_count;
+        assert_eq!(key_count, kept_count);
     }
 }

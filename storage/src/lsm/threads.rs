@@ -21,6 +21,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use fjall::{OwnedWriteBatch, PersistMode};
 use gridkv_cluster::Token;
 
+use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
 use super::trees::{DiskUsage, Trees};
@@ -154,10 +155,11 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn start(trees: Trees, replies: ReplySender) -> io::Result<Self> {
+    pub(super) fn start(trees: Trees, ledger: Ledger, replies: ReplySender) -> io::Result<Self> {
         let (jobs, receiver) = crossbeam_channel::unbounded();
         let state = WriterState {
             trees,
+            ledger,
             replies,
             written: LogPosition::default(),
             sync_deadline: None,
@@ -189,6 +191,7 @@ impl Writer {
 
 struct WriterState {
     trees: Trees,
+    ledger: Ledger,
     replies: ReplySender,
     written: LogPosition,
     /// Deadline by which `written` must be durable; `None` if it already is.
@@ -211,7 +214,7 @@ impl WriterState {
                 Ok(job) => catch_panic(|| self.execute(job)),
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
                 Err(RecvTimeoutError::Disconnected) => {
-                    if let Err(error) = self.trees.database.persist(PersistMode::SyncAll) {
+                    if let Err(error) = self.ledger.close(&self.trees) {
                         tracing::error!(
                             %error,
                             "cannot sync an LSM store at shutdown; its last writes may be lost"
@@ -229,7 +232,7 @@ impl WriterState {
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {
         match job {
-            Job::Write { batch, through, sync, memtable_bytes_max } => {
+            Job::Write { mut batch, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
                 let (mode, kind) = match sync {
                     SyncPolicy::Now => (PersistMode::SyncData, WriteKind::DurableJob),
@@ -237,7 +240,11 @@ impl WriterState {
                         (PersistMode::Buffer, WriteKind::BufferedJob)
                     }
                 };
+                self.ledger.link(&self.trees, &mut batch);
                 batch.durability(Some(mode)).commit()?;
+                if sync == SyncPolicy::Now {
+                    self.ledger.on_synced()?;
+                }
                 self.written = through;
                 self.sync_deadline = match sync {
                     SyncPolicy::Now => None,
@@ -261,6 +268,7 @@ impl WriterState {
     fn sync(&mut self, kind: WriteKind) -> fjall::Result<()> {
         let started_at = Instant::now();
         self.trees.database.persist(PersistMode::SyncData)?;
+        self.ledger.on_synced()?;
         self.sync_deadline = None;
         self.report_written(kind, started_at);
         Ok(())

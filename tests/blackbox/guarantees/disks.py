@@ -90,3 +90,26 @@ def hung_disk_is_reported(cluster):
     cluster.expect_values(acknowledged, "acknowledged writes are lost")
     for node in others[:1]:
         until(lambda: node.cli("drain", "--wait", "1s")[0] == 0, "`gridkv drain` to succeed")
+
+
+@check(nodes=[1], storage=["file"], fault=["removed", "truncated", "zeroed"])
+def lost_file_is_reported(cluster, fault):
+    """With `file`, a missing, truncated or zeroed log file is reported, unless only the last second of writes before a
+    crash is affected. A standalone node that may have lost writes starts only with `--accept-loss`.
+    """
+    (node,) = cluster.start()
+    node.client.write("k", 200, value="payload")
+    node.kill()
+    path = next(path for path in node.data.glob("shard-*/*.log") if b"payload" in path.read_bytes())
+    if fault == "removed":
+        path.unlink()
+    else:
+        path.write_bytes(path.read_bytes()[:8192] if fault == "truncated" else bytes(path.stat().st_size))
+    status, text = cluster.cli("check", "--data", node.data)
+    expect(status == 1 and path.name in text, f"`gridkv check` exited with {status}: {text}")
+    node.start()
+    until(lambda: not node.running, "the node to refuse to start")
+    expect("--accept-loss" in node.log.read_text(), "the error does not name the remedy")
+    node.start(accept_loss="true").ready().stop()
+    node.start().ready()
+    until(lambda: node.cli("status")[0] == 0, "`gridkv status` to say OK")

@@ -225,11 +225,27 @@ fn damage(data: &Path, key: &str) {
     assert!(count > 0, "there is a record");
 }
 
-/// The damaged node is one of the two with the newer value, and the other one is down. The
-/// remaining replicas do not form a majority, whatever the third node holds.
 #[test]
 #[ignore = "slow"]
 fn damaged_node_counts_only_after_repair() {
+    check_repair(|data| damage(data, "key:7"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_without_a_file_counts_after_repair() {
+    check_repair(|data| {
+        for path in wal_files(data) {
+            if std::fs::read(&path).unwrap().windows(5).any(|it| it == b"key:7") {
+                std::fs::remove_file(path).unwrap();
+            }
+        }
+    });
+}
+
+/// The damaged node is one of the two with the newer value, and the other one is down. The
+/// remaining replicas do not form a majority, whatever the third node holds.
+fn check_repair(damage: fn(&Path)) {
     let mut cluster = Cluster::start(3, &file_spec("commit"));
     write_keys(&mut cluster);
     cluster.members[2].terminate();
@@ -239,7 +255,7 @@ fn damaged_node_counts_only_after_repair() {
     // Kill the node: after a clean shutdown it would leave an index and not read its files at the
     // next start.
     cluster.members[1].kill();
-    damage(&cluster.members[1].data, "key:7");
+    damage(&cluster.members[1].data);
     cluster.members[2].start();
     cluster.members[1].start();
     cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
@@ -249,6 +265,10 @@ fn damaged_node_counts_only_after_repair() {
     cluster.wait_until_healthy();
     wait_for("the node has recovered", || cluster.members[1].is_ready());
     assert_eq!(cluster.members[1].connect_at("one").cmd("GET key:7"), bulk("newer"));
+    cluster.members[1].terminate();
+    cluster.members[1].start();
+    cluster.wait_until_healthy();
+    assert_eq!(cluster.members[1].count_in_log(&["may have been lost"]), 0);
 }
 
 /// Otherwise its snapshot would look like a complete snapshot of an empty store.

@@ -12,6 +12,7 @@ mod hashes;
 mod idle;
 mod interval;
 mod kill_rounds;
+mod loss;
 mod offline;
 mod pages;
 mod persistence;

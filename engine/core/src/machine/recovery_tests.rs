@@ -183,7 +183,9 @@ fn failed_log_makes_its_partner_read_only() {
         pair.replies
     );
     disks[1].set_faults(Faults::NONE);
-    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$3 old", "$-1"]);
+    // A write that has failed may still have reached the disk.
+    let found = after_crash(&disks, &["GET a", "GET b"]);
+    assert!(found == ["$3 old", "$-1"] || found == ["$-1", "$5 older"], "{found:?}");
 }
 
 #[test]

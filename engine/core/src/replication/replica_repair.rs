@@ -113,6 +113,7 @@ impl Replication {
                 | AntiEntropyOutput::Backfilled(_)
                     if !self.are_removals_durable(shards) => {}
                 AntiEntropyOutput::Recovered { unverified_count } => {
+                    shards.iter_mut().for_each(|shard| shard.accept_loss());
                     self.outputs.push_back(ReplicationOutput::Recovered { unverified_count });
                 }
                 AntiEntropyOutput::GcReport(round, floor) => {

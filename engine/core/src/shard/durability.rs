@@ -11,7 +11,7 @@ use super::{Shard, Store};
 use crate::account::WorkBudget;
 use crate::wait::{FIRST_CAPACITY_TICKET, FIRST_PAUSE_TICKET, HoldState};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 impl Shard {
     /// Has all writes so far synced at once, whatever the durability.
@@ -70,6 +70,36 @@ impl Shard {
     /// Returns true if records were missing when the store was opened.
     pub(crate) fn has_lost_records(&self) -> bool {
         self.replica.store().log_stats().is_some_and(|log| log.lost_count > 0)
+    }
+
+    /// See [`Log::accept_loss`](gridkv_storage::Log::accept_loss).
+    pub fn accept_loss(&mut self) {
+        self.replica.store_mut().accept_loss();
+    }
+
+    /// See [`Log::has_ledger`](gridkv_storage::Log::has_ledger).
+    pub fn has_ledger(&self) -> bool {
+        self.replica.store().has_ledger()
+    }
+
+    /// Returns true while the store has damage or a loss that has not been repaired.
+    pub fn is_damaged(&self) -> bool {
+        let log = self.replica.store().log_stats().unwrap_or_default();
+        log.unrepaired_count + log.damaged_file_count + log.lost_count > 0
+    }
+
+    /// Returns true once these closed segments are complete, including their metadata.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotDurable`] if the store cannot write that metadata.
+    pub fn are_sealed(&self, names: &[String]) -> Result<bool> {
+        let store = self.replica.store();
+        let is_sealing = names.iter().any(|name| store.is_sealing(name));
+        if is_sealing && (store.has_failed() || store.is_blocked()) {
+            return Err(Error::NotDurable);
+        }
+        Ok(!is_sealing)
     }
 
     /// Returns true while the store has records that are known to be corrupt.

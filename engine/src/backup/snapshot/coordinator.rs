@@ -13,7 +13,9 @@ use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
 use gridkv_storage::directory::{self, ClusterPart, DirectoryError, SnapshotName, SnapshotSpec};
 
-use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
+use super::settle::{
+    ClusterCut, SettleCheck, is_node_settled, wait_until_sealed, wait_until_settled,
+};
 use super::{CatalogSource, SnapshotError, SnapshotInfo, Snapshots, not_on_disk};
 use crate::backup::remote::SCHEDULED_PREFIX;
 use crate::clock::wall_time;
@@ -235,7 +237,9 @@ impl Coordinator {
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.caller.node().layout.core_count {
             let rolled = block_on(self.caller.run_retryable(core, roll_logs()))?;
-            files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.caller))?);
+            let names = rolled.files.ok_or_else(|| not_on_disk(&self.caller))?;
+            wait_until_sealed(&self.caller, core, &names)?;
+            files.extend(names);
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();

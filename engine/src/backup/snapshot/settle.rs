@@ -2,6 +2,8 @@
 //!
 //! A cluster-wide snapshot waits for a quorum of each slot before a member rolls its log. Otherwise
 //! the only member that logs a delayed batch might already have newer records of some of its keys.
+//!
+//! Every snapshot also waits until its segments are sealed, so that a shortened one can be recognized.
 
 use std::time::{Duration, Instant};
 
@@ -51,4 +53,23 @@ pub(crate) async fn is_settled(caller: &Caller, age: Duration) -> Result<bool, E
         state.core.replication.as_ref().is_none_or(|it| it.is_settled(time))
     };
     Ok(!caller.on_all_cores(check).await?.contains(&false))
+}
+
+/// Blocks until the named segments of each shard of a core are sealed.
+pub(super) fn wait_until_sealed(
+    caller: &Caller,
+    core: usize,
+    names: &[Vec<String>],
+) -> Result<(), Error> {
+    loop {
+        let names = names.to_vec();
+        let check = caller.run_retryable(core, move |shards| {
+            shards.iter().zip(&names).map(|(shard, names)| shard.are_sealed(names)).collect()
+        });
+        let are_sealed: Vec<bool> = block_on(check)?;
+        if !are_sealed.contains(&false) {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }

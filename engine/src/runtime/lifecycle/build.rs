@@ -45,11 +45,11 @@ pub(super) fn build_core<D: Driver>(
     let open = |index| open_store(index, node, registry, data, &io);
     let stores = node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?;
     let mut core = new_core(id, node, stores);
-    if node.config.is_on_disk() {
+    if let Some(data) = data.filter(|_| node.config.is_on_disk()) {
         core.shards.set_now(node.start_time);
         let problem = "cannot roll back an incomplete transaction";
         recovery
-            .run(&mut core, &io, node.started_at)
+            .run(&mut core, &io, data, node.started_at)
             .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;
     }
     core.shards.iter_mut().try_for_each(|shard| open_indexes(shard, node, &io))?;

@@ -10,6 +10,8 @@ use gridkv_core::shard::{Shard, Store};
 use gridkv_storage::backend::{RecoveryPoint, ShardMarkers};
 use gridkv_storage::disk::IoPort;
 
+use crate::runtime::data::DataDir;
+
 /// One core's end of a barrier at which all cores share a value. Dropping it fails the others.
 struct Barrier<T> {
     senders: Vec<Sender<T>>,
@@ -35,6 +37,8 @@ impl<T: Clone> Barrier<T> {
 
 /// One core's part in the recovery.
 pub(super) struct Recovery {
+    is_first_core: bool,
+    has_ledgers: Barrier<bool>,
     markers: Barrier<Vec<ShardMarkers>>,
     rolled_back: Barrier<()>,
     retired: Barrier<bool>,
@@ -43,7 +47,10 @@ pub(super) struct Recovery {
 impl Recovery {
     pub(super) fn for_cores(count: usize) -> impl Iterator<Item = Self> {
         let barriers = Barrier::for_cores(count).into_iter().zip(Barrier::for_cores(count));
-        barriers.zip(Barrier::for_cores(count)).map(|((markers, rolled_back), retired)| Self {
+        let barriers = barriers.zip(Barrier::for_cores(count)).zip(Barrier::for_cores(count));
+        barriers.enumerate().map(|(core, (((markers, rolled_back), retired), has_ledgers))| Self {
+            is_first_core: core == 0,
+            has_ledgers,
             markers,
             rolled_back,
             retired,
@@ -55,8 +62,13 @@ impl Recovery {
         &mut self,
         core: &mut Core,
         io: &IoPort,
+        data: &DataDir,
         started_at: std::time::Instant,
     ) -> Result<(), Box<dyn Error>> {
+        let has_ledgers = self.has_ledgers.exchange(&core.shards.iter().all(Shard::has_ledger))?;
+        if self.is_first_core && !has_ledgers.contains(&false) {
+            data.require_ledgers();
+        }
         let own: Vec<_> = core.shards.stores().map(Store::read_markers).collect();
         let point = RecoveryPoint::of(&self.markers.exchange(&own)?.concat());
         let run_disk = &mut || {
@@ -81,6 +93,10 @@ impl Recovery {
         io.close_private_ring();
         if !self.retired.exchange(&is_retired)?.contains(&false) {
             core.shards.stores().zip(&own).for_each(|(shard, own)| shard.delete_lanes(own));
+        }
+        if !data.is_member() {
+            // A store with a loss has been opened only because the operator accepts it.
+            core.shards.iter_mut().for_each(|shard| shard.accept_loss());
         }
         if point.last_serial > 0 {
             // A standalone node may have been restarted as the first member of a cluster.

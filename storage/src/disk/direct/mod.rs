@@ -491,10 +491,11 @@ fn into_buffer(work: Operation) -> Option<Buffer> {
     }
 }
 
-/// Parses the name of a WAL segment or checkpoint file. Returns `None` for other names.
+/// Parses the name of a WAL segment, ledger or checkpoint. Returns `None` for other names.
 pub(crate) fn parse_file_name(name: &str) -> Option<FileId> {
-    if name == FileId::CHECKPOINT.name() {
-        return Some(FileId::CHECKPOINT);
+    let mut named = FileId::LEDGERS.into_iter().chain([FileId::CHECKPOINT]);
+    if let Some(file) = named.find(|it| it.name() == name) {
+        return Some(file);
     }
     let file = FileId(name.strip_suffix(".log")?.parse().ok()?);
     // Accept only the canonical spelling of the number.

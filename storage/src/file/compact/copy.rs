@@ -63,7 +63,8 @@ impl<D: Disk> FileStorage<D> {
         } else if meta.is_none() {
             // Without an index entry, the key was deleted, has expired or has moved to other nodes.
             let was_value = kind.has_expiry();
-            let shadows = mutation.value.is_none() || is_expired(mutation.expires_at, self.now);
+            let cutoff = self.now.max(self.expired_through);
+            let shadows = mutation.value.is_none() || is_expired(mutation.expires_at, cutoff);
             let origin = if was_value { job.segment } else { record.header.origin };
             if !shadows || job.oldest_other >= origin {
                 return CopyOutcome::Done;

@@ -25,6 +25,7 @@
 //!   read, so space stays bounded under any load.
 
 mod copy;
+mod salvage;
 mod shortage;
 
 use std::io;
@@ -91,6 +92,8 @@ pub(super) struct Compaction {
     pause_until: Option<Instant>,
     /// Time of the next search for a segment to compact.
     next_pick_at: Instant,
+    /// True if that search must not wait for another event, because it may free a damaged file.
+    is_pick_awaited: bool,
     /// True after the WAL rejected a record. The WAL signals when it has space again.
     is_stalled: bool,
     /// End of the current sampling interval.
@@ -121,6 +124,8 @@ struct Job {
     offset: usize,
     /// True if space is short, so that compaction does not pause.
     is_urgent: bool,
+    /// True if some bytes were unreadable, which may have held a needed record.
+    has_skipped: bool,
     stage: Stage,
 }
 
@@ -183,6 +188,9 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn compaction_due_at(&self) -> Option<Instant> {
         let compaction = &self.compaction;
         let Some(job) = &compaction.job else {
+            if compaction.is_pick_awaited && !self.log.has_failed() {
+                return Some(compaction.next_pick_at);
+            }
             let is_due = compaction.awaits_light_load && !self.log.has_failed();
             return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
         };
@@ -253,8 +261,8 @@ impl<D: Disk> FileStorage<D> {
 
     fn mark_emptied(&mut self, job: &Job) {
         let file = self.log.file_mut(job.file);
-        if file.state != FileState::Sealed || file.live_bytes != 0 {
-            // Corruption was found in the meantime, so the file is kept unchanged.
+        file.damage.is_salvaged = file.state == FileState::Damaged;
+        if job.has_skipped || file.live_bytes != 0 {
             return;
         }
         file.state = FileState::Emptied;
@@ -272,6 +280,9 @@ impl<D: Disk> FileStorage<D> {
         let durable = self.stable();
         let emptied = std::mem::take(&mut self.compaction.emptied);
         for (file, position) in emptied {
+            if self.log.file(file).damage.is_salvaged && !self.log.may_free(file) {
+                self.log.request_header();
+            }
             let is_idle = self.log.file(file).reader_count == 0 && self.log.may_free(file);
             if position <= durable && is_idle {
                 self.log.file_mut(file).tombstone_bytes = 0;
@@ -287,7 +298,9 @@ impl<D: Disk> FileStorage<D> {
 
     /// Searches for a segment to compact, unless a search within [`PICK_INTERVAL`] found none.
     fn next_job(&mut self) -> Option<Job> {
-        if self.log.now() < self.compaction.next_pick_at {
+        let is_early = self.log.now() < self.compaction.next_pick_at;
+        self.compaction.is_pick_awaited = is_early && self.damaged_count > 0;
+        if is_early {
             return None;
         }
         if !self.log.is_short() {
@@ -296,7 +309,10 @@ impl<D: Disk> FileStorage<D> {
             // The next job needs the space that the last one has borrowed.
             return None;
         }
-        let selected = self.pick_for_space().or_else(|| self.pick_segment());
+        let selected = self
+            .pick_for_space()
+            .or_else(|| self.pick_segment())
+            .or_else(|| self.pick_for_damage());
         if selected.is_none() {
             self.compaction.next_pick_at = self.log.now() + PICK_INTERVAL;
         }
@@ -364,10 +380,19 @@ impl<D: Disk> FileStorage<D> {
 
     fn new_job(&self, Candidate { retained, file, segment, .. }: Candidate) -> Job {
         let FileMeta { state, live_bytes, .. } = *self.log.file(file);
-        let is_empty = retained == 0 && live_bytes == 0 && state == FileState::Sealed;
+        let is_closed = matches!(state, FileState::Sealed | FileState::Damaged);
+        let is_empty = retained == 0 && live_bytes == 0 && is_closed;
         let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
         let oldest_other = self.log.oldest_segments().oldest_except(file);
-        Job { file, segment, oldest_other, offset: DATA_START, is_urgent: true, stage }
+        Job {
+            file,
+            segment,
+            oldest_other,
+            offset: DATA_START,
+            is_urgent: true,
+            has_skipped: false,
+            stage,
+        }
     }
 
     /// Returns the client bytes written in the previous or the current interval, whichever is
@@ -443,22 +468,22 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.pause_until = Some(pause_until);
         let (Ok(()), Some(bytes)) = (result, buffer) else {
             let reason = format!("it cannot be read: {result:?}");
+            // The error may be transient, so a file is given up only at its second.
+            let file = self.log.file_mut(job.file);
+            file.damage.is_salvaged = file.state == FileState::Damaged;
             return self.quarantine(job.file, job.offset, &reason);
         };
         self.log.add_credit(bytes.len());
-        let Some(header) = CommitHeader::read(job.segment, &bytes) else {
-            return self.quarantine(job.file, job.offset, "a commit is damaged");
-        };
-        let padded_len = header.padded_len();
-        if padded_len > bytes.len() {
-            let remaining = self.log.file(job.file).data_end as usize - job.offset;
-            if padded_len > remaining {
-                return self.quarantine(job.file, job.offset, "a commit is damaged");
+        let remaining = self.log.file(job.file).data_end as usize - job.offset;
+        match CommitHeader::read(job.segment, &bytes).filter(|it| it.padded_len() <= remaining) {
+            None => self.skip_commit_header(&mut job, bytes),
+            Some(header) if header.padded_len() > bytes.len() => {
+                self.read_chunk(&mut job, header.padded_len());
             }
-            self.read_chunk(&mut job, padded_len);
-        } else {
-            let end = header.bytes as usize;
-            job.stage = Stage::Copying { bytes, at: COMMIT_HEADER_BYTES, end };
+            Some(header) => {
+                let end = header.bytes as usize;
+                job.stage = Stage::Copying { bytes, at: COMMIT_HEADER_BYTES, end };
+            }
         }
         self.compaction.job = Some(job);
     }
@@ -469,18 +494,6 @@ impl<D: Disk> FileStorage<D> {
         let share = READ_RATE_MIN / u64::from(self.range.shard_count());
         let rate = share.max(per_second * READ_WRITE_RATIO);
         Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate)
-    }
-
-    /// Excludes a corrupt file from compaction. Its readable records remain available.
-    pub(super) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
-        self.damaged_count += 1;
-        self.request_images();
-        self.log.file_mut(file).state = FileState::Damaged;
-        let file = self.log.disk.name(file);
-        tracing::error!(
-            directory = %self.directory, file, offset, reason,
-            "a WAL segment is damaged; keeping it and excluding it from compaction"
-        );
     }
 
     /// Copies the live records of the chunk. Returns true if another step may follow in this event
@@ -512,9 +525,8 @@ impl<D: Disk> FileStorage<D> {
                 prefetched_end = self.prefetch_records(&bytes[..end], at);
             }
             let Some(record) = read_record(job.segment, &bytes[at..end]) else {
-                self.quarantine(job.file, job.offset + at, "a record is damaged");
-                job.stage = Stage::Done;
-                return true;
+                at = self.skip_record(job, &bytes[..end], at);
+                continue;
             };
             match self.copy_record(job, &record, size_u32(job.offset + at)) {
                 CopyOutcome::Done => {}

@@ -11,6 +11,7 @@
 mod batches;
 mod deltas;
 mod heads;
+mod loss;
 mod purge;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::{Slot, Timestamp};
 
 use super::*;
+use crate::backend::LossPolicy;
 use crate::backend::parts::*;
 use crate::contract;
 use crate::disk::{Faults, SharedSpace, SimulatedDisk};
@@ -452,7 +454,13 @@ impl Simulation {
     }
 
     fn open(&self) -> OpenResult {
-        FileStorage::open(self.disk.clone(), self.file_options.clone(), &self.options, self.now)
+        let expects_ledger = !self.disk.files().is_empty();
+        self.open_with(LossPolicy { expects_ledger, is_fatal: false })
+    }
+
+    fn open_with(&self, policy: LossPolicy) -> OpenResult {
+        let (disk, file_options) = (self.disk.clone(), self.file_options.clone());
+        FileStorage::open_with(disk, file_options, &self.options, self.now, policy)
     }
 
     /// Opens the store, possibly after some attempts that are aborted by faults or a crash.

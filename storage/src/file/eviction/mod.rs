@@ -96,6 +96,8 @@ impl<D: Disk> FileStorage<D> {
         {
             collected += 1;
         }
+        self.expired_through = self.expired_through.max(cutoff);
+        self.log.record_sweep(cutoff, collected);
         collected
     }
 

@@ -74,6 +74,7 @@
 //! Records of slots that moved to other nodes are [purged](super::purge) rather than deleted.
 //! The trailer counts the purge records, because recovery must load them first.
 
+pub(crate) mod ledger;
 mod offsets;
 pub(crate) mod toc;
 

@@ -141,7 +141,8 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true while a file is being marked as free.
     pub(in crate::file) fn is_freeing(&self) -> bool {
-        self.operations.values().any(|(purpose, _)| matches!(purpose, Purpose::Free(_)))
+        (!self.pending_free.is_empty() && !self.is_blocked())
+            || self.operations.values().any(|(purpose, _)| matches!(purpose, Purpose::Free(_)))
     }
 
     /// Returns true if waiting clients may retry.

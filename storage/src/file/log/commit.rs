@@ -145,6 +145,7 @@ impl<D: Disk> Wal<D> {
         assert!(self.written >= self.durable, "a durable position was written");
         self.durable = self.written;
         self.durable_end = self.written_end;
+        self.ledger.request_refresh(self.now);
         self.unsynced_since = None;
     }
 }

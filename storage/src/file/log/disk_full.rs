@@ -35,6 +35,7 @@ impl<D: Disk> Wal<D> {
     pub(in crate::file) fn publish_surplus(&mut self, has_emptied: bool) {
         let is_release = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
         let can_release = has_emptied
+            || self.is_freeing()
             || self.has_unreleased_space
             || self.surplus_file().is_some()
             || self.operations.values().any(|(purpose, _)| is_release(purpose));

@@ -38,12 +38,24 @@ pub(in crate::file) enum FileState {
     Sealing,
     /// The segment is complete, including its table of contents.
     Sealed,
-    /// Part of the file was unreadable, during recovery or later. The file is kept unchanged.
+    /// Part of the file was unreadable, during recovery or later. The file is kept unchanged until
+    /// compaction has made it unnecessary.
     Damaged,
     /// Compaction has copied all live records elsewhere.
     Emptied,
     /// The file is being marked as free, or deleted.
     Releasing,
+}
+
+/// What is known about the damage of a WAL file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::file) struct FileDamage {
+    /// True if recovery has scanned the file, and has reported the unreadable records as lost.
+    pub(in crate::file) is_incomplete: bool,
+    /// True if the file has lost its end, so that it cannot be recycled.
+    pub(in crate::file) is_truncated: bool,
+    /// True if compaction has copied all the records that it could read.
+    pub(in crate::file) is_salvaged: bool,
 }
 
 /// The in-memory metadata of a WAL file.
@@ -66,6 +78,7 @@ pub(in crate::file) struct FileMeta {
     pub(in crate::file) tombstone_origin: SegmentId,
     /// Number of reads in flight. The file cannot be recycled until they complete.
     pub(in crate::file) reader_count: u32,
+    pub(in crate::file) damage: FileDamage,
 }
 
 impl FileMeta {
@@ -221,6 +234,9 @@ impl<D: Disk> Wal<D> {
             self.full_until = Some(self.now + DISK_FULL_RETRY);
             return;
         }
+        if vacant >= self.ledger.capacity() {
+            return self.grow_ledger();
+        }
         if vacant == self.files.len() {
             self.files.push(None);
         }
@@ -263,19 +279,23 @@ impl<D: Disk> Wal<D> {
             }
             Err(error) => {
                 self.files[file.0 as usize] = None;
-                if is_out_of_space(error) && self.try_wait_for_space() {
-                    self.full_until = None;
-                    return;
-                }
-                if self.oversized.requested_bytes.is_some() {
-                    return self.refuse_oversized();
-                }
-                if self.full_until.is_none() {
-                    tracing::error!(%error, "cannot create a WAL segment; the disk may be full");
-                }
-                self.full_until = Some(self.now + DISK_FULL_RETRY);
+                self.on_create_failed(error);
             }
         }
+    }
+
+    pub(super) fn on_create_failed(&mut self, error: &io::Error) {
+        if is_out_of_space(error) && self.try_wait_for_space() {
+            self.full_until = None;
+            return;
+        }
+        if self.oversized.requested_bytes.is_some() {
+            return self.refuse_oversized();
+        }
+        if self.full_until.is_none() {
+            tracing::error!(%error, "cannot create a WAL segment; the disk may be full");
+        }
+        self.full_until = Some(self.now + DISK_FULL_RETRY);
     }
 
     /// Starts a new segment in a free file by writing its header.
@@ -288,7 +308,7 @@ impl<D: Disk> Wal<D> {
         let bytes = self.file(file).bytes;
         *self.file_mut(file) = FileMeta::new(FileState::Preparing, id, bytes);
         self.update_totals();
-        self.pending_floor = self.floor;
+        self.header_floor.pending = self.floor;
         self.oversized.needs_header = false;
         let buffer = self.header(Some(id), bytes).encode();
         let op = Op::Write { file, offset: 0, buffer, is_durable: true };
@@ -312,7 +332,7 @@ impl<D: Disk> Wal<D> {
             }
             Err(error) => return self.fail(error),
         }
-        self.durable_floor = self.pending_floor;
+        self.header_floor.durable = self.header_floor.pending;
         if self.active.is_none() {
             // This first header of the run has recorded where the preceding WAL ends.
             self.prior_end = None;
@@ -323,15 +343,25 @@ impl<D: Disk> Wal<D> {
         self.spare = Some(file);
     }
 
-    /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
+    /// Returns true if a file may be freed. A file that cannot be recycled is deleted without
     /// writing a final header, so another header must already carry the floor.
     pub(in crate::file) fn may_free(&self, file: FileId) -> bool {
-        !self.disk.is_hard_linked(file) || self.is_floor_durable()
+        self.can_recycle(file) || self.is_floor_durable()
+    }
+
+    /// Returns false for a truncated file, and for one that a snapshot links to.
+    fn can_recycle(&self, file: FileId) -> bool {
+        !self.file(file).damage.is_truncated && !self.disk.is_hard_linked(file)
+    }
+
+    /// Has a header written soon, so that the floor becomes durable even if the store is idle.
+    pub(in crate::file) const fn request_header(&mut self) {
+        self.oversized.needs_header |= !self.is_preparing;
     }
 
     /// Returns true if a durable header carries the current floor.
     fn is_floor_durable(&self) -> bool {
-        self.durable_floor >= self.floor
+        self.header_floor.durable >= self.floor
     }
 
     /// Frees a file whose live records are all durable elsewhere.
@@ -339,11 +369,42 @@ impl<D: Disk> Wal<D> {
         assert_eq!(self.file(file).reader_count, 0);
         assert_eq!(self.file(file).live_bytes, 0);
         self.file_mut(file).state = FileState::Releasing;
-        if self.disk.is_hard_linked(file) {
-            // A snapshot links to this file, so it must not be overwritten.
-            return self.delete(file);
+        self.pending_free.push(file);
+        self.ledger.request_write();
+        if !self.is_backing_off() {
+            self.write_ledger();
+            self.free_unlisted();
         }
-        self.write_free_header(file);
+    }
+
+    /// Recycles or deletes the files that have waited for the ledger.
+    pub(super) fn free_unlisted(&mut self) {
+        for file in std::mem::take(&mut self.pending_free) {
+            if self.ledger.may_list(file) {
+                self.pending_free.push(file);
+            } else if self.can_recycle(file) {
+                self.write_free_header(file);
+            } else {
+                self.delete(file);
+            }
+        }
+    }
+
+    /// Deletes a free file even if the reserve needs it. Returns false if none can be deleted.
+    pub(super) fn delete_free_file(&mut self) -> bool {
+        let is_allowed = self.is_floor_durable() && self.has_active();
+        let Some(file) = self.free.pop_if(|_| is_allowed) else { return false };
+        self.file_mut(file).state = FileState::Releasing;
+        self.delete(file);
+        true
+    }
+
+    /// Marks a sealed file as damaged, also for later runs.
+    pub(in crate::file) fn mark_damaged(&mut self, file: FileId) {
+        if self.file(file).state == FileState::Sealed {
+            self.file_mut(file).state = FileState::Damaged;
+            self.ledger.request_write();
+        }
     }
 
     /// Makes every free file an empty segment, blocking the caller. Its old header may state where
@@ -363,7 +424,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    pub(in crate::file) fn write_free_header(&mut self, file: FileId) {
+    fn write_free_header(&mut self, file: FileId) {
         let buffer = self.header(None, self.file(file).bytes).encode();
         self.submit(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
     }

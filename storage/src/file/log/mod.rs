@@ -39,6 +39,7 @@ mod append;
 mod commit;
 mod disk_full;
 mod files;
+mod ledger;
 mod oversized;
 mod reservations;
 mod reserve;
@@ -56,6 +57,7 @@ use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
+pub(super) use self::ledger::{LedgerFile, LedgerWriter};
 use self::oversized::Oversized;
 use self::reservations::Reserved;
 pub(super) use self::reservations::reservation_bytes;
@@ -94,6 +96,13 @@ struct ActiveSegment {
     toc: TocBuilder,
 }
 
+/// The floor in the header being written, and in the last durable header.
+#[derive(Default)]
+struct HeaderFloor {
+    pending: Version,
+    durable: Version,
+}
+
 /// The progress of atomic batches.
 #[derive(Default)]
 struct BatchState {
@@ -114,6 +123,8 @@ pub(super) enum Purpose {
     Header(FileId),
     Free(FileId),
     Delete(FileId),
+    CreateLedger(LedgerFile),
+    Ledger(LedgerFile),
 }
 
 /// The reason why a record was not appended.
@@ -169,6 +180,7 @@ pub(super) struct Append<'a> {
 /// The state of a WAL as determined by recovery.
 #[derive(Default)]
 pub(super) struct RecoveredWal {
+    pub(super) ledger: LedgerWriter,
     pub(super) files: Vec<Option<FileMeta>>,
     /// The highest segment number in any file header.
     pub(super) segment_max: SegmentId,
@@ -177,8 +189,9 @@ pub(super) struct RecoveredWal {
 }
 
 impl RecoveredWal {
-    fn largest_file_bytes(&self) -> Option<usize> {
-        self.files.iter().flatten().map(|file| file.bytes as usize).max()
+    fn next_file_bytes(&self) -> usize {
+        let whole = self.files.iter().flatten().filter(|file| !file.damage.is_truncated);
+        whole.map(|file| file.bytes as usize * 2).max().unwrap_or(FIRST_FILE_BYTES)
     }
 
     fn free_files(&self) -> Vec<FileId> {
@@ -195,6 +208,7 @@ pub(super) struct Wal<D> {
     durability: Durability,
     /// Indexed by file number.
     pub(super) files: Vec<Option<FileMeta>>,
+    pub(super) ledger: LedgerWriter,
     /// The operations in flight, with their start times.
     operations: BTreeMap<OpId, (Purpose, Instant)>,
     active: Option<ActiveSegment>,
@@ -202,7 +216,7 @@ pub(super) struct Wal<D> {
     spare: Option<FileId>,
     /// Files that can be recycled.
     free: Vec<FileId>,
-    /// Free files whose headers are not yet marked as free.
+    /// Files to free, as soon as the ledger does not list them and their headers can be written.
     pub(super) pending_free: Vec<FileId>,
     /// True while a file is being created or its segment header is being written.
     is_preparing: bool,
@@ -240,9 +254,7 @@ pub(super) struct Wal<D> {
     pub(super) token_key_id: u64,
     /// End of the WAL before this run. Cleared once a header records it durably.
     pub(super) prior_end: Option<LogLocation>,
-    /// The floor in the header being written, and in the last durable header.
-    pending_floor: Version,
-    durable_floor: Version,
+    header_floor: HeaderFloor,
     batch: BatchState,
     /// True while the open commit awaits records whose position has been assigned.
     has_deferred: bool,
@@ -300,22 +312,22 @@ impl<D: Disk> Wal<D> {
         recovered: RecoveredWal,
         token_key_id: u64,
     ) -> Self {
-        let (free, largest) = (recovered.free_files(), recovered.largest_file_bytes());
         Self {
             disk,
             segment_bytes,
             durability,
+            free: recovered.free_files(),
+            next_file_bytes: recovered.next_file_bytes().min(segment_bytes),
             files: recovered.files,
+            ledger: recovered.ledger,
             operations: BTreeMap::new(),
             active: None,
             spare: None,
-            free,
             pending_free: Vec::new(),
             is_preparing: false,
             waiting_record_bytes: None,
             oversized: Oversized::default(),
             reserved: Reserved::default(),
-            next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
             next_segment: SegmentId(recovered.segment_max.0 + 1),
             open_commit: None,
             queue: VecDeque::new(),
@@ -334,8 +346,7 @@ impl<D: Disk> Wal<D> {
             floor: recovered.floor,
             token_key_id,
             prior_end: None,
-            pending_floor: Version::ZERO,
-            durable_floor: Version::ZERO,
+            header_floor: HeaderFloor::default(),
             batch: BatchState::default(),
             has_deferred: false,
             full_until: None,
@@ -483,9 +494,8 @@ impl<D: Disk> Wal<D> {
         self.prepare_files();
         self.release_surplus();
         self.write_toc();
-        for file in std::mem::take(&mut self.pending_free) {
-            self.write_free_header(file);
-        }
+        self.write_ledger();
+        self.free_unlisted();
         if self.in_flight.is_some() {
             return;
         }
@@ -496,7 +506,9 @@ impl<D: Disk> Wal<D> {
             if self.queue.is_empty() {
                 self.close_commit();
             }
-            if let Some(commit) = self.queue.pop_front() {
+            if self.list_next_commit()
+                && let Some(commit) = self.queue.pop_front()
+            {
                 return self.write_commit(commit);
             }
         }
@@ -524,12 +536,15 @@ impl<D: Disk> Wal<D> {
             Purpose::Create(file) => self.complete_create(file, result),
             Purpose::Header(file) => self.complete_header(file, result),
             Purpose::Free(file) => self.complete_free(file, result),
+            Purpose::CreateLedger(file) => self.complete_ledger_creation(file, result),
+            Purpose::Ledger(file) => self.complete_ledger(file, result),
             Purpose::Delete(file) => {
+                self.ledger.on_deleted(file);
                 self.has_unreleased_space = true;
                 if let Err(error) = result {
                     // Do not reuse the file number, because a snapshot may also link to the file.
                     tracing::warn!(file = self.disk.name(file), %error, "cannot remove a WAL file");
-                } else if file != FileId::CHECKPOINT {
+                } else if file.is_log() {
                     self.files[file.0 as usize] = None;
                 }
             }

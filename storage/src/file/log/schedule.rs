@@ -29,8 +29,10 @@ impl<D: Disk> Wal<D> {
         if self.is_backing_off() {
             return [self.blocked_until, self.delete_due_at()].into_iter().flatten().min();
         }
-        let commit = if self.in_flight.is_none() { self.flush_deadline() } else { None };
-        [self.create_due_at(), commit, self.delete_due_at()].into_iter().flatten().min()
+        let can_write = self.in_flight.is_none() && !self.awaits_ledger();
+        let commit = if can_write { self.flush_deadline() } else { None };
+        let ledger = self.ledger.due_at().map(|at| at.max(self.now));
+        [self.create_due_at(), commit, self.delete_due_at(), ledger].into_iter().flatten().min()
     }
 
     /// Returns the time since which the oldest unwritten record has been waiting.

@@ -49,6 +49,12 @@ impl Fixture {
         fx
     }
 
+    /// Writes a first commit, which has to wait for the ledger.
+    fn warm_up(&mut self) {
+        self.append(500, Priority::Client).unwrap();
+        self.run_until(Wal::is_quiescent);
+    }
+
     fn tick(&mut self, time: Duration) {
         self.now = self.now + time;
         self.log.set_now(self.now);
@@ -287,6 +293,7 @@ fn lagging_compaction_throttles_clients() {
 fn interval_syncs_at_half_and_blocks_at_whole() {
     let interval = Duration::from_millis(100);
     let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Interval(interval));
+    fx.warm_up();
     let start = fx.now;
     fx.append(500, Priority::Client).unwrap();
     assert_eq!(fx.log.due_at(), Some(start + interval / 2));
@@ -397,6 +404,7 @@ fn steady_writes_do_not_starve_syncs() {
 #[test]
 fn sync_latency_is_measured_until_completion() {
     let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
+    fx.warm_up();
     let (mut last, mut longest) = (0, 0);
     for millis in [3, 1] {
         fx.append(500, Priority::Client).unwrap();

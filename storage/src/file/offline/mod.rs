@@ -25,14 +25,14 @@ use super::format::{
 };
 use super::index::Location;
 use super::log::{FileMeta, FileState};
-use super::recovery::inventory::read;
+use super::recovery::inventory::{Expected, read};
 use super::recovery::scan::{Scan, scan, scan_records};
 use super::recovery::{RecoveryOptions, RecoveryReport};
 use super::{FileOptions, FileStorage};
 use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Tombstones,
 };
-use crate::directory::{Directory, SnapshotInfo};
+use crate::directory::{Directory, DirectoryError, LSM_DIRECTORY, SnapshotInfo};
 use crate::disk::{
     BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, parse_file_name,
 };
@@ -115,6 +115,9 @@ pub enum OfflineError {
         /// The reason why the shard could not be opened.
         source: RecoveryError,
     },
+    /// The manifest of the new directory could not be written.
+    #[error(transparent)]
+    Manifest(#[from] DirectoryError),
     /// The files of a shard could not be fetched.
     #[error("{0}")]
     Fetch(String),
@@ -166,7 +169,14 @@ pub(super) fn recover_shard(
 ) -> Result<(FileStorage<DirectDisk>, RecoveryReport), OfflineError> {
     let path = directory.shard_path(index);
     let options = options(directory, index);
-    let recovery = RecoveryOptions { cut, is_offline: true };
+    let expected = match (Directory::is_snapshot(directory.path()), directory.has_extents()) {
+        (true, true) => Expected::SealedSegments,
+        (true, false) => Expected::Headers,
+        // Another backend has a ledger of its own.
+        (false, true) if !path.join(LSM_DIRECTORY).exists() => Expected::Ledger,
+        (false, _) => Expected::Nothing,
+    };
+    let recovery = RecoveryOptions { cut, is_offline: true, expected };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
     FileStorage::recover(disk, file_options(directory, &path), &options, recovery)
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
@@ -233,6 +243,7 @@ impl<D: Disk> FileStorage<D> {
         let mut files: Vec<_> = self.log.numbered_files().collect();
         // A file whose creation was interrupted is about to be removed.
         files.retain(|(_, file)| file.has_records() && file.state != FileState::Releasing);
+        files.retain(|(_, file)| file.id != SegmentId(0));
         files.sort_by_key(|(_, file)| file.id);
         files.into_iter().map(|(number, _)| number).collect()
     }
@@ -274,7 +285,10 @@ impl<D: Disk> FileStorage<D> {
         if scanned.end < bytes.len() {
             holes.push((scanned.end, bytes.len() - scanned.end));
         }
-        if holes.is_empty() && !self.toc_matches(file, &bytes, &scanned)? {
+        if holes.is_empty()
+            && !self.log.file(file).damage.is_incomplete
+            && !self.toc_matches(file, &bytes, &scanned)?
+        {
             let part = DamagedPart::MismatchedToc;
             report.damages.push(damage(self.log.file(file).bytes as usize, 0, part));
         }
@@ -471,7 +485,7 @@ pub struct ShardCopy<D> {
 
 impl<D: Disk + Clone> ShardCopy<D> {
     fn open(&self, cut: Timestamp) -> Result<(FileStorage<D>, RecoveryReport), OfflineError> {
-        let recovery = RecoveryOptions { cut, is_offline: true };
+        let recovery = RecoveryOptions { cut, is_offline: true, expected: Expected::Nothing };
         FileStorage::recover(self.disk.clone(), self.setup.clone(), &self.options, recovery)
             .map_err(|source| OfflineError::Open {
                 directory: self.setup.directory.clone(),
@@ -537,6 +551,9 @@ impl<D: Disk> MergeSource<'_, D> {
             restored.payload_bytes += stats.payload_bytes;
         }
         targets.iter_mut().try_for_each(TargetShard::close)?;
+        if targets.iter().all(|it| it.store.has_ledger()) {
+            to.require_ledgers()?;
+        }
         Ok(restored)
     }
 

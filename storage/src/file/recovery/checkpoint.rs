@@ -262,6 +262,7 @@ impl<D: Disk> FileStorage<D> {
         };
         if !self.log.files.iter().flatten().all(is_closed)
             || self.log.has_failed()
+            || !self.log.ledger.is_current()
             || self.dirty.len() > 0
         {
             return;

@@ -1,15 +1,31 @@
-//! The first phase of recovery: determines the state of each file from its first and last blocks.
+//! The first phase of recovery: determines the state of each file from its first and last blocks,
+//! and compares the files with the ledger.
 
 use gridkv_cluster::Version;
 
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
 use crate::file::damage::{Damage, DamagedPart};
 use crate::file::error::RecoveryError;
+use crate::file::format::ledger::{Condition, Ledger, LedgerEntry};
 use crate::file::format::{
     DATA_START, FILE_BYTES_MAX, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN,
-    SegmentHeader, SegmentId, Trailer, parse_header, read_trailer, u64_at,
+    SegmentHeader, SegmentId, Trailer, parse_header, read_trailer, size_u32, u64_at,
 };
-use crate::file::log::{FileMeta, FileState};
+use crate::file::index::FILE_COUNT_MAX;
+use crate::file::log::{FileMeta, FileState, LedgerFile, LedgerWriter};
+
+/// What a directory is known to have contained.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Expected {
+    /// The directory may be new, or from a release without ledgers.
+    #[default]
+    Nothing,
+    Ledger,
+    /// A snapshot of a release up to 0.4.0: every file has a header.
+    Headers,
+    /// A snapshot: every file holds a sealed segment.
+    SealedSegments,
+}
 
 /// A segment found in a file.
 pub(crate) struct SegmentInfo {
@@ -19,12 +35,23 @@ pub(crate) struct SegmentInfo {
     pub(crate) bytes: usize,
     /// `None` if the segment is not sealed.
     pub(crate) trailer: Option<Trailer>,
-    /// Id of the hash key used for the tokens in the table of contents.
-    pub(crate) token_key_id: u64,
+    /// Id of the hash key used for the tokens in the table of contents; `None` if it is lost.
+    pub(crate) token_key_id: Option<u64>,
     /// In the first segment of a run, the location at which the preceding WAL ends.
     pub(crate) prior_end: Option<LogLocation>,
     /// True if one of the two header copies is blank.
     pub(super) has_blank_copy: bool,
+    /// The segment's entry in the ledger.
+    pub(super) listed: Option<LedgerEntry>,
+    /// The damage that the first and last blocks show, unless it is limited to one header copy.
+    pub(super) damage: Option<DamagedPart>,
+}
+
+impl SegmentInfo {
+    /// Returns the end of a segment in which an earlier recovery has found a loss.
+    pub(super) fn incomplete_end(&self) -> Option<usize> {
+        self.listed.filter(|it| it.condition == Condition::Incomplete).map(|it| it.end as usize)
+    }
 }
 
 /// The files of a directory.
@@ -42,6 +69,10 @@ pub(super) struct Inventory {
     pub(super) checkpoint_bytes: Option<u64>,
     /// Files whose header write was interrupted. They hold no needed data.
     pub(super) torn_files: Vec<FileId>,
+    ledger: Option<(LedgerFile, Ledger)>,
+    expected: Expected,
+    /// The maximum size of a file that is not oversized.
+    segment_bytes: usize,
 }
 
 enum HeaderState {
@@ -93,91 +124,229 @@ impl HeaderState {
 pub(super) fn take_inventory<D: Disk>(
     disk: &mut D,
     segment_bytes: usize,
+    expected: Expected,
 ) -> Result<Inventory, RecoveryError> {
-    let mut inventory = Inventory::default();
+    let ledger = read_ledger(disk)?;
+    let mut inventory = Inventory { ledger, expected, segment_bytes, ..Inventory::default() };
     for (file, bytes) in disk.files() {
         if file == FileId::CHECKPOINT {
             inventory.checkpoint_bytes = Some(bytes);
+        }
+        if !file.is_log() {
             continue;
         }
         let index = file.0 as usize;
         if inventory.files.len() <= index {
             inventory.files.resize(index + 1, None);
         }
-        inventory.add_file(disk, file, bytes, segment_bytes)?;
+        inventory.add_file(disk, file, bytes)?;
     }
-    inventory.segments.sort_unstable_by_key(|segment| (segment.id, segment.file));
+    inventory.report_missing(disk);
+    inventory
+        .segments
+        .sort_unstable_by_key(|segment| (segment.id, segment.listed.is_none(), segment.file));
     inventory.exclude_duplicates(disk);
     Ok(inventory)
 }
 
+/// Reads the ledger. If a crash has interrupted its growth, the larger valid file is the newer one.
+fn read_ledger<D: Disk>(disk: &mut D) -> Result<Option<(LedgerFile, Ledger)>, RecoveryError> {
+    let sizes = Ledger::bytes_for(0) as u64..=Ledger::bytes_for(FILE_COUNT_MAX as usize) as u64;
+    let mut files = disk.files();
+    files.retain(|(id, bytes)| {
+        FileId::LEDGERS.contains(id) && bytes.is_power_of_two() && sizes.contains(bytes)
+    });
+    files.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    for (id, bytes) in files {
+        let file = LedgerFile { id, bytes: bytes as usize };
+        if let Some(ledger) = Ledger::decode(&read(disk, id, 0, file.bytes)?) {
+            return Ok(Some((file, ledger)));
+        }
+    }
+    Ok(None)
+}
+
 impl Inventory {
+    /// Returns the state in which the WAL continues the ledger.
+    pub(super) fn ledger_writer<D: Disk>(&self, disk: &D) -> LedgerWriter {
+        let found = self.ledger.as_ref().map(|(file, ledger)| (*file, ledger.reclaimed));
+        let (file, reclaimed) = found.unzip();
+        let used = file.map_or(FileId::LEDGERS[0], |it| it.id);
+        let mut names = disk.files().into_iter().map(|(id, _)| id);
+        let obsolete = names.find(|id| FileId::LEDGERS.contains(id) && *id != used);
+        LedgerWriter::new(file, obsolete, reclaimed.unwrap_or_default())
+    }
+
+    /// Returns true if the files may be as a clean shutdown has left them.
+    pub(super) fn allows_checkpoint(&self) -> bool {
+        let is_whole =
+            |it: &SegmentInfo| it.damage.is_none() && (it.listed.is_none() || it.trailer.is_some());
+        self.segments.iter().all(is_whole) && !self.damages.iter().any(Damage::loses_records)
+    }
+
+    fn listed(&self, file: FileId) -> Option<LedgerEntry> {
+        self.ledger.as_ref()?.1.entry(file)
+    }
+
+    /// Returns true if the ledger proves that a file holds no needed records.
+    fn is_unlisted(&self, file: FileId) -> bool {
+        self.ledger.as_ref().is_some_and(|(_, it)| it.entries.get(file.0 as usize) == Some(&None))
+    }
+
+    fn is_regular_size(&self, bytes: u64) -> bool {
+        bytes.is_power_of_two()
+            && (SEGMENT_BYTES_MIN as u64..=self.segment_bytes as u64).contains(&bytes)
+    }
+
+    fn is_valid_size(&self, bytes: u64) -> bool {
+        let is_oversized = bytes.is_multiple_of(SEGMENT_BYTES_MIN as u64)
+            && (self.segment_bytes as u64..=FILE_BYTES_MAX as u64).contains(&bytes);
+        is_oversized || self.is_regular_size(bytes)
+    }
+
+    /// Records a file without a known segment. One that is `Releasing` will be deleted.
+    fn set_state(&mut self, file: FileId, state: FileState, bytes: u64) {
+        let mut meta = FileMeta::new(state, SegmentId(0), u32::try_from(bytes).unwrap_or(u32::MAX));
+        meta.damage.is_truncated = !self.is_valid_size(bytes);
+        self.files[file.0 as usize] = Some(meta);
+    }
+
     fn add_file<D: Disk>(
         &mut self,
         disk: &mut D,
         file: FileId,
         bytes: u64,
-        segment_bytes: usize,
     ) -> Result<(), RecoveryError> {
         let header_state = if bytes < DATA_START as u64 {
             HeaderState::Blank
         } else {
             HeaderState::parse(&read(disk, file, 0, DATA_START)?)
         };
-        let is_regular = bytes.is_power_of_two()
-            && (SEGMENT_BYTES_MIN as u64..=segment_bytes as u64).contains(&bytes);
-        let is_oversized = bytes.is_multiple_of(SEGMENT_BYTES_MIN as u64)
-            && (segment_bytes as u64..=FILE_BYTES_MAX as u64).contains(&bytes);
         let name = disk.name(file);
-        let size = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
-        let (state, header) = match header_state {
+        let header = match header_state {
             HeaderState::UnknownFormat(format) => {
                 return Err(RecoveryError::UnknownFormat { file: name, format });
             }
-            // The creation of the file was interrupted.
-            HeaderState::Blank if !is_regular => (FileState::Releasing, None),
-            HeaderState::Blank => (FileState::Free, None),
+            HeaderState::Blank | HeaderState::Damaged => {
+                return self.add_headerless(disk, file, bytes, &header_state);
+            }
             HeaderState::Torn(headers) => {
                 headers.iter().for_each(|header| self.merge_watermarks(header));
                 self.torn_files.push(file);
-                (FileState::Releasing, None)
-            }
-            HeaderState::Damaged => {
-                let part = DamagedPart::BothHeaders;
-                self.damages.push(Damage::new(name.clone(), None, 0, DATA_START, part));
-                (FileState::Damaged, None)
+                self.set_state(file, FileState::Releasing, bytes);
+                return Ok(());
             }
             HeaderState::OneCorrupt(header) => {
                 let part = DamagedPart::OneHeader;
                 self.damages.push(Damage::new(name.clone(), header.segment, 0, BLOCK_BYTES, part));
-                (FileState::Free, Some(header))
+                header
             }
-            HeaderState::Intact(header) | HeaderState::OneBlank(header) => {
-                (FileState::Free, Some(header))
-            }
+            HeaderState::Intact(header) | HeaderState::OneBlank(header) => header,
         };
-        self.files[file.0 as usize] = Some(FileMeta::new(state, SegmentId(0), size));
-        let Some(header) = header else { return Ok(()) };
-        if bytes != u64::from(header.file_bytes) || !(is_regular || is_oversized) {
-            let expected = u64::from(header.file_bytes);
+        let expected = u64::from(header.file_bytes);
+        if bytes > expected || !self.is_valid_size(expected) {
             return Err(RecoveryError::SizeMismatch { file: name, found: bytes, expected });
         }
         self.merge_watermarks(&header);
-        let Some(id) = header.segment else { return Ok(()) };
+        let is_truncated = bytes < expected;
+        let Some(id) = header.segment.filter(|_| !is_truncated || !self.is_unlisted(file)) else {
+            let state = if is_truncated { FileState::Releasing } else { FileState::Free };
+            self.set_state(file, state, bytes);
+            return Ok(());
+        };
+        let must_be_sealed = self.expected == Expected::SealedSegments;
+        let segment = self.add_segment(disk, file, bytes, id)?;
+        segment.token_key_id = Some(header.token_key_id);
+        segment.prior_end = header.prior_end;
+        segment.has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
+        if is_truncated || (must_be_sealed && segment.trailer.is_none()) {
+            segment.damage = Some(DamagedPart::Tail);
+        }
+        Ok(())
+    }
+
+    /// Adds a file in which neither copy of the header is valid.
+    fn add_headerless<D: Disk>(
+        &mut self,
+        disk: &mut D,
+        file: FileId,
+        bytes: u64,
+        header_state: &HeaderState,
+    ) -> Result<(), RecoveryError> {
+        let has_data = ((DATA_START + BLOCK_BYTES) as u64..=FILE_BYTES_MAX as u64).contains(&bytes);
+        if let Some(listed) = self.listed(file).filter(|_| has_data) {
+            let segment = self.add_segment(disk, file, bytes, listed.segment)?;
+            // Without a trailer, nothing shows that the damage is limited to the header.
+            let part = segment.trailer.map_or(DamagedPart::Records, |_| DamagedPart::ListedHeaders);
+            segment.damage = Some(part);
+            return Ok(());
+        }
+        let is_new = matches!(header_state, HeaderState::Blank)
+            && matches!(self.expected, Expected::Nothing | Expected::Ledger)
+            && (!has_data || is_blank_inside(disk, file, bytes)?);
+        let state = if is_new && self.is_regular_size(bytes) {
+            FileState::Free
+        } else if is_new || self.is_unlisted(file) {
+            // The creation of the file was interrupted, or it is damaged but not needed.
+            FileState::Releasing
+        } else {
+            let part = DamagedPart::BothHeaders;
+            self.damages.push(Damage::new(disk.name(file), None, 0, DATA_START, part));
+            FileState::Damaged
+        };
+        self.set_state(file, state, bytes);
+        Ok(())
+    }
+
+    /// Adds a segment without the fields of its header.
+    fn add_segment<D: Disk>(
+        &mut self,
+        disk: &mut D,
+        file: FileId,
+        file_bytes: u64,
+        id: SegmentId,
+    ) -> Result<&mut SegmentInfo, RecoveryError> {
+        let bytes = file_bytes as usize / BLOCK_BYTES * BLOCK_BYTES;
         // Recovery corrects the state of a segment that turns out to be unsealed.
-        self.files[file.0 as usize] = Some(FileMeta::new(FileState::Sealed, id, size));
-        let tail = read(disk, file, bytes - BLOCK_BYTES as u64, BLOCK_BYTES)?;
+        let mut meta = FileMeta::new(FileState::Sealed, id, size_u32(bytes));
+        meta.damage.is_truncated = !self.is_valid_size(file_bytes);
+        self.files[file.0 as usize] = Some(meta);
+        let tail = read(disk, file, (bytes - BLOCK_BYTES) as u64, BLOCK_BYTES)?;
         self.segments.push(SegmentInfo {
             file,
             id,
-            bytes: size as usize,
-            trailer: read_trailer(id, &tail),
-            token_key_id: header.token_key_id,
-            prior_end: header.prior_end,
-            has_blank_copy,
+            bytes,
+            trailer: read_trailer(id, &tail).filter(|_| !meta.damage.is_truncated),
+            token_key_id: None,
+            prior_end: None,
+            has_blank_copy: false,
+            listed: self.listed(file).filter(|it| it.segment == id),
+            damage: None,
         });
-        Ok(())
+        Ok(self.segments.last_mut().expect("a segment was added"))
+    }
+
+    /// Reports what the directory should contain but does not.
+    fn report_missing<D: Disk>(&mut self, disk: &D) {
+        let mut report = |file, segment, part| {
+            self.damages.push(Damage::new(disk.name(file), segment, 0, 0, part));
+        };
+        let Some((ledger_file, ledger)) = &self.ledger else {
+            if self.expected == Expected::Ledger {
+                report(FileId::LEDGERS[0], None, DamagedPart::Ledger);
+            }
+            return;
+        };
+        if ledger.has_loss {
+            report(ledger_file.id, None, DamagedPart::UnacceptedLoss);
+        }
+        for (file, LedgerEntry { segment, .. }) in ledger.numbered_entries() {
+            self.segment_max = self.segment_max.max(segment);
+            let found = self.files.get(file.0 as usize).copied().flatten();
+            if found.is_none_or(|it| it.id != segment) {
+                report(file, Some(segment), DamagedPart::Segment);
+            }
+        }
     }
 
     /// Merges the monotonically increasing values of a header.
@@ -194,9 +363,10 @@ impl Inventory {
         self.segments.retain(|segment| {
             let is_first = last.replace(segment.id) != Some(segment.id);
             if !is_first {
-                let duplicate =
-                    FileMeta::new(FileState::Damaged, SegmentId(0), segment.bytes as u32);
-                self.files[segment.file.0 as usize] = Some(duplicate);
+                if let Some(duplicate) = &mut self.files[segment.file.0 as usize] {
+                    duplicate.state = FileState::Damaged;
+                    duplicate.id = SegmentId(0);
+                }
                 let part = DamagedPart::DuplicateSegment;
                 let name = disk.name(segment.file);
                 self.damages.push(Damage::new(name, Some(segment.id), 0, 0, part));
@@ -204,6 +374,17 @@ impl Inventory {
             is_first
         });
     }
+}
+
+/// Returns true if a file has neither a first commit nor a trailer, like one that was never used.
+fn is_blank_inside<D: Disk>(disk: &mut D, file: FileId, bytes: u64) -> Result<bool, RecoveryError> {
+    let last = (bytes / BLOCK_BYTES as u64 - 1) * BLOCK_BYTES as u64;
+    for offset in [DATA_START as u64, last] {
+        if read(disk, file, offset, BLOCK_BYTES)?.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Reads a range of a file, blocking the caller.

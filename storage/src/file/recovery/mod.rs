@@ -1,6 +1,7 @@
 //! Recovery: rebuilds a store from the files of its directory.
 //!
 //! 1. A file's header identifies its segment, and its last block shows whether it is sealed.
+//!    The ledger shows which segments are missing or too short.
 //! 2. Segments are read in order: only the table of contents of sealed segments, and all data of
 //!    the one or two unsealed ones.
 //! 3. The newest image or tombstone of each key goes into the index, and later deltas are applied.
@@ -11,7 +12,9 @@
 //! The last commits may be incomplete. They were never acknowledged as durable, so the WAL is
 //! truncated at the first incomplete commit. However, if the segment is sealed or a later commit
 //! states that the WAL was durable beyond a location, invalid bytes there *were* once valid. Such
-//! corruption is reported, counted and left in place, and all other records are used.
+//! corruption is reported and counted, and all other records are used. The same holds for data that the
+//! ledger lists. If unknown records are lost, the store either is not opened or notes the loss in its
+//! ledger until it is accepted. Compaction then replaces the damaged files.
 //!
 //! Truncation is final: before the store serves a client, the new segment's header durably records
 //! where the preceding WAL ends. A recovery that runs before the old segments are sealed finds that
@@ -32,13 +35,14 @@ use fastrand::Rng;
 use gridkv_cluster::{Timestamp, Version, WallTime};
 
 use self::checkpoint::Checkpoint;
-use self::inventory::{Inventory, SegmentInfo, read, take_inventory};
+use self::inventory::{Expected, Inventory, SegmentInfo, read, take_inventory};
 use self::read_ahead::ByteRange;
 use self::replay::Recovery;
 use super::compact::Compaction;
 use super::damage::Damage;
 use super::error::RecoveryError;
 use super::eviction::state::Evictor;
+use super::format::ledger::Condition;
 use super::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, toc_bytes,
 };
@@ -50,9 +54,12 @@ use super::reads::Reads;
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
 use super::{FileOptions, FileStorage};
-use crate::backend::{Keyspace as _, LogPosition, Options, Stats};
+use crate::backend::{DataLoss, Keyspace as _, LogPosition, LossPolicy, Options, Stats};
 use crate::disk::{Buffer, Disk, FileId};
 use crate::memory::MemoryStorage;
+
+/// Maximum number of places that the error for a loss names.
+const EVIDENCE_COUNT_MAX: usize = 4;
 
 /// The result of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +84,7 @@ pub(super) struct RecoveryOptions {
     pub(super) cut: Timestamp,
     /// Set if no node will run on the store: no checkpoint, stricter table of contents checks.
     pub(super) is_offline: bool,
+    pub(super) expected: Expected,
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -84,15 +92,40 @@ impl<D: Disk> FileStorage<D> {
     ///
     /// # Errors
     ///
-    /// [`RecoveryError`]. Corruption within files is reported in [`RecoveryReport`] instead.
+    /// [`RecoveryError`]. Corruption within files is reported in [`RecoveryReport`] instead,
+    /// unless it loses records and the [`LossPolicy`] in [`Options::disk`] makes that fatal.
     pub fn open(
         disk: D,
         file_options: FileOptions,
         options: &Options,
         now: WallTime,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
-        let all = RecoveryOptions { cut: Timestamp(u64::MAX), is_offline: false };
-        let (mut store, report) = Self::recover(disk, file_options, options, all)?;
+        let policy = options.disk.as_ref().map(|it| it.loss).unwrap_or_default();
+        Self::open_with(disk, file_options, options, now, policy)
+    }
+
+    pub(super) fn open_with(
+        disk: D,
+        file_options: FileOptions,
+        options: &Options,
+        now: WallTime,
+        policy: LossPolicy,
+    ) -> Result<(Self, RecoveryReport), RecoveryError> {
+        let expected = if policy.expects_ledger { Expected::Ledger } else { Expected::Nothing };
+        let all = RecoveryOptions { cut: Timestamp(u64::MAX), is_offline: false, expected };
+        let (mut store, mut report) = Self::recover(disk, file_options, options, all)?;
+        let loss = describe_loss(&store.directory, &report.damages);
+        match &loss {
+            Some(loss) if policy.is_fatal => return Err(RecoveryError::Loss(loss.clone())),
+            Some(DataLoss { directory, evidence }) => {
+                tracing::error!(directory, evidence, "acknowledged writes may have been lost");
+            }
+            None => {}
+        }
+        // The ledger need not note a corrupt head, which every recovery finds until it is replaced.
+        store.load_heads(&mut report.damages)?;
+        store.count_damages(&report.damages);
+        store.log.open_ledger(loss.is_some());
         store.now = now;
         store.start_run()?;
         Ok((store, report))
@@ -106,19 +139,41 @@ impl<D: Disk> FileStorage<D> {
         options: &Options,
         recovery: RecoveryOptions,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
-        let inventory = take_inventory(&mut disk, checked_segment_bytes(&file_options)?)?;
+        let inventory =
+            take_inventory(&mut disk, checked_segment_bytes(&file_options)?, recovery.expected)?;
+        let ledger = inventory.ledger_writer(&disk);
+        let allows_checkpoint = !recovery.is_offline && inventory.allows_checkpoint();
         let Inventory { mut files, segments, version_max, floor, segment_max, .. } = inventory;
         let token_key_id = options.token_key.id();
-        let checkpoint = if recovery.is_offline { None } else { inventory.checkpoint_bytes };
+        let checkpoint = inventory.checkpoint_bytes.filter(|_| allows_checkpoint);
         let loaded = checkpoint.and_then(|bytes| {
             checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key_id)
         });
-        let recovered = RecoveredWal { files, segment_max, version_max, floor };
+        let recovered = RecoveredWal { ledger, files, segment_max, version_max, floor };
         let (bytes, durability) = (file_options.segment_bytes as usize, file_options.durability);
         let mut log = Wal::new(disk, bytes, durability, recovered, token_key_id);
-        log.set_shared_space(file_options.space);
+        log.set_shared_space(file_options.space.clone());
         log.pending_free = inventory.torn_files;
-        let mut store = Self {
+        let mut store = Self::with_empty_index(log, file_options, options);
+        let report = RecoveryReport { damages: inventory.damages, ..RecoveryReport::default() };
+        let report = match loaded {
+            Some(loaded) => {
+                store.load_purges(segments.iter())?;
+                store.load_checkpoint(loaded, report)
+            }
+            None => Recovery::new(&mut store, report, recovery)
+                .run(&segments, options.memory_bytes_max)?,
+        };
+        store.mark_damaged_segments(&segments, &report.damages);
+        store.count_damages(&report.damages);
+        store.set_memory_limit(options.memory_bytes_max, options.eviction);
+        Ok((store, report))
+    }
+
+    fn with_empty_index(log: Wal<D>, file_options: FileOptions, options: &Options) -> Self {
+        Self {
+            floor: log.floor,
+            expired_through: log.ledger.reclaimed().cutoff,
             log,
             index: Index::new(),
             heads: HeadIndex::default(),
@@ -138,7 +193,6 @@ impl<D: Disk> FileStorage<D> {
             memory_bytes_max: None,
             cache_bytes_max: file_options.cache_bytes_max,
             is_reclaiming_memory: false,
-            floor,
             cleared: Version::ZERO,
             rng: Rng::with_seed(options.seed),
             pending_samples: VecDeque::new(),
@@ -154,21 +208,17 @@ impl<D: Disk> FileStorage<D> {
             transient_tombstones: VecDeque::new(),
             removal_position: LogPosition(0),
             revocable: None,
-        };
-        let report = RecoveryReport { damages: inventory.damages, ..RecoveryReport::default() };
-        let mut report = match loaded {
-            Some(loaded) => {
-                store.load_purges(segments.iter())?;
-                store.load_checkpoint(loaded, report)
-            }
-            None => Recovery::new(&mut store, report, recovery).run(segments)?,
-        };
-        if !recovery.is_offline {
-            store.load_heads(&mut report.damages)?;
         }
-        store.count_damages(&report.damages);
-        store.set_memory_limit(options.memory_bytes_max, options.eviction);
-        Ok((store, report))
+    }
+
+    /// Has compaction replace the segments in which this or an earlier run has found damage.
+    fn mark_damaged_segments(&mut self, segments: &[SegmentInfo], damages: &[Damage]) {
+        for segment in segments {
+            let was_damaged = segment.listed.is_some_and(|it| it.condition != Condition::Intact);
+            if was_damaged || damages.iter().any(|it| it.segment == Some(segment.id.0)) {
+                self.log.mark_damaged(segment.file);
+            }
+        }
     }
 
     fn count_damages(&mut self, damages: &[Damage]) {
@@ -206,11 +256,8 @@ impl<D: Disk> FileStorage<D> {
                 self.log.delete(file);
             }
         }
-        for file in std::mem::take(&mut self.log.pending_free) {
-            self.log.write_free_header(file);
-        }
         self.reserve_for_heads();
-        self.run_until(|log| log.has_active() || log.is_full())?;
+        self.run_until(|log| (log.has_active() && log.ledger.is_current()) || log.is_full())?;
         if self.log.disk.files().iter().any(|(file, _)| *file == FileId::CHECKPOINT) {
             // The checkpoint is now stale.
             self.log.delete(FileId::CHECKPOINT);
@@ -221,6 +268,19 @@ impl<D: Disk> FileStorage<D> {
         }
         Ok(())
     }
+}
+
+/// Returns the error for the damage that has lost records, if there is any.
+fn describe_loss(directory: &str, damages: &[Damage]) -> Option<DataLoss> {
+    let mut losses = damages.iter().filter(|it| it.loses_records());
+    let named = losses.by_ref().take(EVIDENCE_COUNT_MAX);
+    let mut places: Vec<_> =
+        named.map(|it| format!("damage in {}: {}", it.file, it.part)).collect();
+    if let count @ 1.. = losses.count() {
+        places.push(format!("{count} more, which `gridkv check` lists"));
+    }
+    let loss = DataLoss { directory: directory.to_owned(), evidence: places.join("; ") };
+    (!places.is_empty()).then_some(loss)
 }
 
 fn checked_segment_bytes(options: &FileOptions) -> Result<usize, RecoveryError> {

@@ -1,16 +1,21 @@
 //! Rebuilds the index from the segments, and distinguishes torn writes from corruption.
+//!
+//! The WAL may hold far more deleted and expired keys than the memory limit allows, and a key is known
+//! to be dead only after all segments have been read. The keys are therefore divided by fingerprint
+//! into *passes*. Each pass reads all tables of contents, and ends by removing its dead entries.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::Version;
 
-use super::inventory::{SegmentInfo, read, read_error};
+use super::inventory::{Expected, SegmentInfo, read, read_error};
 use super::read_ahead::ReadAhead;
 use super::scan::{Scan, scan};
 use super::{RecoveryOptions, RecoveryReport, entry_meta, read_toc_bytes, toc_range};
 use crate::backend::Tombstones;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, run_blocking};
+use crate::file::format::ledger::Reclaimed;
 use crate::file::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, read_key, read_toc, record_bytes,
     record_bytes_max, size_u32,
@@ -18,10 +23,16 @@ use crate::file::format::{
 use crate::file::heads::{HeadMeta, key_of};
 use crate::file::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
 use crate::file::log::FileState;
-use crate::file::{Damage, DamagedPart, FileStorage, RecoveryError};
+use crate::file::{Damage, DamagedPart, FileStorage, RecoveryError, is_expired};
 
 /// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
 const BATCH_LEN_MAX: usize = 1 << 23;
+/// Approximate peak memory for a record with an expiry, in the batch and in the index.
+const RECORD_BYTES: u64 = 96;
+/// Limits the time that recovery spends on staying within the memory limit.
+const PASS_COUNT_MAX: u64 = 32;
+/// Number of index entries that are examined together for dead ones.
+const PRUNE_STEP_LEN: usize = 4_096;
 /// Progress is logged if a store has at least this many segments.
 const PROGRESS_SEGMENTS_MIN: usize = 16;
 
@@ -33,7 +44,7 @@ pub(super) struct Recovery<'a, D> {
     options: RecoveryOptions,
     /// The first segment of each run, with the location at which the preceding WAL ends.
     prior_ends: Vec<(SegmentId, LogLocation)>,
-    /// For each segment, the highest offset that a scanned commit reports as durable.
+    /// For each segment, the highest offset that the ledger or a commit reports as durable.
     durable_ends: BTreeMap<SegmentId, u32>,
     /// True once a torn write was found, which discards the rest of the last run.
     is_truncated: bool,
@@ -42,6 +53,9 @@ pub(super) struct Recovery<'a, D> {
     /// The deltas that no record in the index supersedes, and their number after the last merge.
     deltas: Vec<(KeyId, RecordMeta)>,
     merged_delta_count: usize,
+    /// The current pass, from 0. Only the first has effects other than on the index.
+    pass: u32,
+    pass_count: u32,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
@@ -61,37 +75,75 @@ impl<'a, D: Disk> Recovery<'a, D> {
             batch: LoadBatch::with_capacity(0),
             deltas: Vec::new(),
             merged_delta_count: 0,
+            pass: 0,
+            pass_count: 1,
         }
     }
 
     pub(super) fn run(
         mut self,
-        segments: Vec<SegmentInfo>,
+        segments: &[SegmentInfo],
+        memory_bytes_max: Option<u64>,
     ) -> Result<RecoveryReport, RecoveryError> {
         self.report.segment_count = segments.len();
         self.prior_ends = segments.iter().filter_map(|it| Some((it.id, it.prior_end?))).collect();
+        for segment in segments {
+            let known = segment.incomplete_end().map(|_| DamagedPart::KnownRecords);
+            if let Some(part) = known.or(segment.damage) {
+                self.report_damage(segment, 0, 0, part);
+            }
+        }
+        let scanned = self.scan_unsealed(segments)?;
+        let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
+        self.store.load_purges(sealed.clone())?;
+        let counts = sealed.filter_map(|it| Some(it.trailer?.record_count as usize));
+        let record_count: usize = counts.chain(scanned.values().map(Vec::len)).sum();
+        self.pass_count = pass_count(record_count as u64, memory_bytes_max);
+        for pass in 0..self.pass_count {
+            self.pass = pass;
+            let batch_len = record_count / self.pass_count as usize;
+            self.batch = LoadBatch::with_capacity(batch_len.min(BATCH_LEN_MAX));
+            self.run_pass(segments, &scanned)?;
+        }
+        self.finish();
+        Ok(self.report)
+    }
+
+    /// Returns the valid entries of the segments that are not sealed.
+    fn scan_unsealed(
+        &mut self,
+        segments: &[SegmentInfo],
+    ) -> Result<BTreeMap<SegmentId, Vec<TocEntry>>, RecoveryError> {
         let mut scans = BTreeMap::new();
         for segment in segments.iter().filter(|it| it.trailer.is_none()) {
             scans.insert(segment.id, self.scan_file(segment)?);
         }
-        self.scan_half_sealed(&segments, &mut scans)?;
-        for location in scans.values().flat_map(|scan| &scan.durable_ends) {
+        self.scan_half_sealed(segments, &mut scans)?;
+        let listed = segments.iter().filter_map(|it| Some(LogLocation::new(it.id, it.listed?.end)));
+        let committed = scans.values().flat_map(|scan| &scan.durable_ends).copied();
+        for location in listed.chain(committed) {
             let end = self.durable_ends.entry(location.segment).or_default();
             *end = location.offset.max(*end);
         }
-        let counts = segments.iter().filter_map(|it| Some(it.trailer?.record_count as usize));
-        self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
         let mut scanned = BTreeMap::new();
-        for segment in &segments {
+        for segment in segments {
             let Some(scan) = scans.remove(&segment.id) else { continue };
             scanned.insert(segment.id, self.load_scanned(segment, scan));
         }
+        Ok(scanned)
+    }
+
+    /// Adds the keys of the current pass to the index.
+    fn run_pass(
+        &mut self,
+        segments: &[SegmentInfo],
+        scanned: &BTreeMap<SegmentId, Vec<TocEntry>>,
+    ) -> Result<(), RecoveryError> {
         let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
-        self.store.load_purges(sealed.clone())?;
         let mut tocs = ReadAhead::new(sealed.map(toc_range));
-        for (done, segment) in (1..).zip(&segments) {
-            if let Some(entries) = scanned.remove(&segment.id) {
-                self.replay_segment(segment, entries.into_iter());
+        for (done, segment) in (1..).zip(segments) {
+            if let Some(entries) = scanned.get(&segment.id) {
+                self.replay_segment(segment, entries.iter().copied());
             } else {
                 let disk = &mut self.store.log.disk;
                 let bytes =
@@ -104,8 +156,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         self.merge_batch();
         self.drop_cleared_deltas();
         self.store.recover_deltas(std::mem::take(&mut self.deltas))?;
-        self.finish();
-        Ok(self.report)
+        self.merged_delta_count = 0;
+        self.prune_index();
+        Ok(())
     }
 
     /// Logs each completed tenth of the segments.
@@ -115,6 +168,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             tracing::info!(
                 directory = %self.store.directory,
                 segments = done, of = count, records = self.report.record_count,
+                pass = self.pass + 1, passes = self.pass_count,
                 "recovering the write-ahead log"
             );
         }
@@ -138,6 +192,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         segments: &[SegmentInfo],
         scans: &mut BTreeMap<SegmentId, Scan>,
     ) -> Result<(), RecoveryError> {
+        if self.options.expected == Expected::SealedSegments {
+            return Ok(());
+        }
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
         let sealed_before = sealed_before.unwrap_or_default();
         for segment in segments.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
@@ -168,7 +225,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let trailer = segment.trailer.as_ref().expect("the segment is sealed");
         self.store.log.version_max = self.store.log.version_max.max(trailer.version_max);
         self.store.log.file_mut(segment.file).data_end = trailer.data_end;
-        if segment.token_key_id == self.store.token_key.id() {
+        if segment.token_key_id == Some(self.store.token_key.id()) {
             match toc.and_then(|bytes| read_toc(segment.id, bytes)) {
                 Some(entries) if self.options.is_offline => {
                     let entries: Vec<TocEntry> = entries.collect();
@@ -216,13 +273,21 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let bytes = read(&mut self.store.log.disk, segment.file, 0, len)?;
         let scanned = scan(segment.id, &bytes, &self.store.token_key);
         for hole in &scanned.holes {
-            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+            self.report_hole(segment, hole.offset, hole.bytes);
         }
         // A scan reports a missing commit only if a valid one follows it.
         if scanned.end < len {
-            self.report_damage(segment, scanned.end, len - scanned.end, DamagedPart::Records);
+            self.report_hole(segment, scanned.end, len - scanned.end);
         }
+        self.store.log.file_mut(segment.file).data_end = size_u32(scanned.end);
         Ok(scanned.entries)
+    }
+
+    /// Reports unreadable records, unless an earlier recovery has done so.
+    fn report_hole(&mut self, segment: &SegmentInfo, offset: usize, bytes: usize) {
+        if segment.incomplete_end().is_none() {
+            self.report_damage(segment, offset, bytes, DamagedPart::Records);
+        }
     }
 
     fn report_damage(
@@ -233,19 +298,25 @@ impl<'a, D: Disk> Recovery<'a, D> {
         part: DamagedPart,
     ) {
         let file = self.store.log.disk.name(segment.file);
+        let damage = Damage::new(file.clone(), Some(segment.id), offset, bytes, part);
+        if self.pass > 0 && self.report.damages.contains(&damage) {
+            return;
+        }
         tracing::error!(
             directory = %self.store.directory, file, segment = segment.id.0, offset, bytes,
             what = %part, "the write-ahead log is damaged"
         );
-        self.store.log.file_mut(segment.file).state = FileState::Damaged;
-        self.report.damages.push(Damage::new(file, Some(segment.id), offset, bytes, part));
+        let meta = self.store.log.file_mut(segment.file);
+        meta.state = FileState::Damaged;
+        meta.damage.is_incomplete |= damage.loses_records() || part == DamagedPart::KnownRecords;
+        self.report.damages.push(damage);
     }
 
     /// Returns the valid entries of a scanned segment, loads the purges among them and starts
     /// sealing it. Must be called in WAL order.
     fn load_scanned(&mut self, segment: &SegmentInfo, scan: Scan) -> Vec<TocEntry> {
         let was_durable = self.durable_ends.contains_key(&segment.id);
-        let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
+        let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail && segment.damage.is_none();
         if scan.end == DATA_START && is_intact && !was_durable {
             // The segment has no commits.
             self.store.log.push_free(segment.file);
@@ -253,7 +324,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             return Vec::new();
         }
         self.report.scanned_count += 1;
-        let end = match self.known_end(segment.id) {
+        let end = match segment.incomplete_end().or_else(|| self.known_end(segment.id)) {
             Some(known_end) => self.check_earlier_run(segment, &scan, known_end),
             None => self.check_last_run(segment, &scan),
         };
@@ -281,6 +352,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         if self.batch.len() + self.deltas.len() - self.merged_delta_count >= BATCH_LEN_MAX {
             self.merge_batch();
+        }
+        if self.pass > 0 {
+            return;
         }
         self.report.record_count += count;
         if count > 0 {
@@ -315,7 +389,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// data before `known_end` was durable, so any gap in it is reported as corruption.
     fn check_earlier_run(&mut self, segment: &SegmentInfo, scan: &Scan, known_end: usize) -> usize {
         for hole in scan.holes.iter().filter(|hole| hole.offset < known_end) {
-            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+            self.report_hole(segment, hole.offset, hole.bytes);
         }
         let durable_end =
             if known_end <= segment.bytes { known_end } else { self.durable_end(segment.id) };
@@ -333,7 +407,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut end = if self.is_truncated { DATA_START } else { scan.end };
         for hole in &scan.holes {
             if hole.offset < durable_end || (is_later_durable && hole.has_successor) {
-                self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+                self.report_hole(segment, hole.offset, hole.bytes);
             } else {
                 end = end.min(hole.commit_at);
                 self.is_truncated = true;
@@ -362,6 +436,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
         id: SegmentId,
         entry: &TocEntry,
     ) -> Option<(KeyId, RecordMeta)> {
+        let is_in_pass = entry.kind.has_key() && entry.fingerprint % self.pass_count == self.pass;
+        if self.pass > 0 && !is_in_pass {
+            return None;
+        }
         let store = &mut *self.store;
         if entry.kind == Kind::Head {
             let location = Location { file, offset: entry.offset };
@@ -379,7 +457,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 return None;
             }
         }
-        if entry.kind.shadows_older() {
+        if entry.kind.shadows_older() && self.pass == 0 {
             let file_meta = store.log.file_mut(file);
             file_meta.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
             file_meta.tombstone_origin = file_meta.tombstone_origin.max(entry.origin);
@@ -387,7 +465,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if entry.kind == Kind::Clear {
             self.cleared = self.cleared.max(entry.version);
         }
-        if !entry.kind.has_key() {
+        if !is_in_pass {
             return None;
         }
         // A cleared image may be the base of a later delta, so the clear is applied at the end.
@@ -424,28 +502,57 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    /// Applies the latest clear, drops tombstones if the store keeps none, and sets the floor.
+    /// Removes the entries that a clear has ended, and those that the last run was free to reclaim.
+    fn prune_index(&mut self) {
+        let store = &mut *self.store;
+        let totals = store.index.totals();
+        if totals.tombstone_count + totals.expiring_key_count == 0 && self.cleared == Version::ZERO
+        {
+            return;
+        }
+        let Reclaimed { cutoff, swept, collected } = if self.options.is_offline {
+            Reclaimed::default()
+        } else {
+            store.log.ledger.reclaimed()
+        };
+        let collected = if store.tombstones == Tombstones::Drop { Version::MAX } else { collected };
+        let is_cleared =
+            |it: &RecordMeta| self.cleared > Version::ZERO && it.version <= self.cleared;
+        let is_swept = |it: &RecordMeta| {
+            !it.is_tombstone && it.version <= swept && is_expired(it.expires_at, cutoff)
+        };
+        let is_collected = |it: &RecordMeta| it.is_tombstone && it.version <= collected;
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let mut dead = Vec::new();
+            next = store.index.scan(from, u64::MAX, PRUNE_STEP_LEN, &mut |key_id, meta| {
+                if is_cleared(&meta) || is_swept(&meta) || is_collected(&meta) {
+                    dead.push((key_id, meta));
+                }
+            });
+            for (key_id, meta) in dead.iter().rev() {
+                if is_cleared(meta) {
+                    store.index.remove(*key_id);
+                    store.mark_dead(meta);
+                } else if is_swept(meta) && store.dirty_record(*key_id).is_none() {
+                    // A chain of deltas is left to the sweep, because it needs a tombstone.
+                    store.expire(*key_id);
+                }
+                if let Some(tombstone) = store.index.find(*key_id).filter(is_collected) {
+                    store.unindex_tombstone(*key_id, &tombstone);
+                }
+            }
+            dead.iter().for_each(|(key_id, _)| store.index.shrink(key_id.position));
+        }
+    }
+
+    /// Completes the live byte counts, and sets the floor.
     fn finish(&mut self) {
         let store = &mut *self.store;
-        if self.cleared > Version::ZERO {
-            store.index.clear(self.cleared);
-            let mut live = Vec::new();
-            store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| live.push(meta));
-            store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
-            live.iter().for_each(|meta| store.add_live_bytes(meta));
-        }
+        store.counters.expired_count = 0;
         store.add_live_head_bytes();
         store.add_live_delta_bytes();
         if store.tombstones == Tombstones::Drop {
-            let mut tombstones = Vec::new();
-            store.index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| {
-                if meta.is_tombstone {
-                    tombstones.push((key_id, meta));
-                }
-            });
-            for (key_id, meta) in tombstones {
-                store.unindex_tombstone(key_id, &meta);
-            }
             store.floor = store.log.version_max;
         }
         store.floor = store.floor.max(self.cleared);
@@ -454,4 +561,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
         store.cleared = self.cleared;
         store.log.floor = store.floor;
     }
+}
+
+/// Returns the number of passes in which the records of one take at most half of the memory limit.
+/// That is the share of the cache, which is still empty.
+fn pass_count(record_count: u64, memory_bytes_max: Option<u64>) -> u32 {
+    let budget_bytes = memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 2).max(1));
+    (record_count * RECORD_BYTES).div_ceil(budget_bytes).clamp(1, PASS_COUNT_MAX) as u32
 }

@@ -117,7 +117,7 @@ impl<D: Disk> FileStorage<D> {
         let data_end = self.log.written_end(file).min(data_end as usize).max(DATA_START);
         let (disk, bytes) = (&mut self.log.disk, bytes as usize);
         let mut read_tail = |len: usize| read(disk, file, (bytes - len) as u64, len);
-        if state == FileState::Sealed
+        if matches!(state, FileState::Sealed | FileState::Damaged)
             && let Some(trailer) = read_trailer(id, &read_tail(BLOCK_BYTES)?)
         {
             let toc = read_tail(toc_bytes(trailer.record_count as usize).min(bytes))?;

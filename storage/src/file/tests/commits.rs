@@ -13,6 +13,7 @@ use crate::file::format::DATA_START;
 #[test]
 fn writes_during_a_commit_are_grouped() {
     let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 0));
+    fx.set(b"first", b"this commit waits for the ledger");
     for round in 0..50_u32 {
         fx.run_until_idle(&disk);
         let before = fx.stats();

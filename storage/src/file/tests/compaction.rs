@@ -68,6 +68,8 @@ fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
         fx.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
         fx.tick();
     }
+    // Let a job finish that the heavy writes have started.
+    (0..2_000).for_each(|_| fx.tick());
     let compacted = |fx: &Fixture| fx.stats().compacted_bytes;
     let before = compacted(&fx);
     let mut started_at = None;

@@ -1,5 +1,5 @@
-//! Corruption is distinguished from torn writes. It is reported with its location, the corrupt
-//! files are kept, and all other records survive.
+//! Corruption is distinguished from torn writes. It is reported with its location, all other records
+//! survive, and a corrupt file is kept as long as it matters.
 
 use super::*;
 use crate::disk::BLOCK_BYTES;
@@ -47,10 +47,6 @@ fn only_damage(damages: &[Damage]) -> &Damage {
     damage
 }
 
-fn flip_headers(disk: &SimulatedDisk, file: FileId) {
-    HEADER_OFFSETS.into_iter().for_each(|at| disk.flip_bit(file, at + 24, 0));
-}
-
 fn segment_of(fx: &Fixture, file: FileId) -> u32 {
     fx.store.log.file(file).id.0
 }
@@ -59,7 +55,7 @@ fn segment_of(fx: &Fixture, file: FileId) -> u32 {
 fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = Timestamp(u64::MAX);
-    let extent = recovery::RecoveryOptions { cut, is_offline: true };
+    let extent = recovery::RecoveryOptions { cut, is_offline: true, expected: Default::default() };
     let (mut store, recovered) =
         FileStorage::recover(disk.clone(), small_options(), &options, extent).unwrap();
     let mut report = ShardReport { damages: recovered.damages, ..ShardReport::default() };
@@ -201,31 +197,44 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
     }
 }
 
-/// Without a header, the file's data cannot be distinguished from that of an earlier segment, so
-/// its keys are absent or have older values. `gridkv check` and the server log name the file.
 #[test]
-fn segment_without_headers_is_quarantined() {
-    let (fx, disk, mut model) = five_segment_log(5);
+fn ledger_identifies_a_segment_without_headers() {
+    let (fx, disk, model) = five_segment_log(5);
     let (file, _) = fx.location_of(&key(0));
-    let lost: Vec<u32> = (0..200).filter(|it| fx.location_of(&key(*it)).0 == file).collect();
-    assert!((30..80).contains(&lost.len()));
     disk.crash();
-    flip_headers(&disk, file);
-    let quarantined_bytes = disk.bytes(file);
-    let mut fx = fx.reopen(disk.clone());
+    disk.corrupt(file, 0, &[0; DATA_START]);
+    assert_damage_ends(fx.reopen(disk.clone()), &disk, &model);
+}
+
+/// Without a header, the file's data cannot be distinguished from that of an earlier segment.
+#[test]
+fn blank_headers_are_damage_without_a_ledger() {
+    let (fx, disk, _) = five_segment_log(5);
+    let (file, _) = fx.location_of(&key(0));
+    disk.crash();
+    disk.remove(FileId::LEDGERS[0]);
+    disk.corrupt(file, 0, &[0; DATA_START]);
     let damage = Damage::new(file.name(), None, 0, DATA_START, DamagedPart::BothHeaders);
-    assert_eq!(fx.recovered.damages, [damage]);
-    assert_eq!(fx.stats().lost_count, 1);
-    lost.iter().for_each(|number| assert!(model.remove(&key(*number)).is_some()));
-    fx.assert_contents(&model);
-    for round in 2..6 {
-        fill(&mut fx, &mut model, 0..200, round);
-        fx.run_until_idle(&disk);
-        fx = fx.crash(&disk);
-        assert_eq!(disk.bytes(file), quarantined_bytes, "it is not written to");
-        assert_eq!(fx.recovered.damages.len(), 1);
-        fx.assert_contents(&model);
-    }
+    assert_eq!(check_offline(&disk), [damage]);
+    assert_eq!(fx.reopen(disk).stats().lost_count, 1);
+}
+
+/// The directory of an earlier release gets its ledger once there is space.
+#[test]
+fn full_disk_without_ledger_can_be_freed() {
+    let (fx, disk, _) = five_segment_log(5);
+    disk.crash();
+    disk.remove(FileId::LEDGERS[0]);
+    let capacity_bytes = Some(disk.files().iter().map(|(_, bytes)| bytes).sum());
+    disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+    let mut fx = fx.reopen(disk.clone());
+    assert!(!fx.store.has_ledger());
+    (0..200).for_each(|number| fx.delete(&key(number)));
+    fx.run_until_idle(&disk);
+    let mut model = Model::new();
+    fill(&mut fx, &mut model, 0..100, 2);
+    assert!(fx.store.has_ledger());
+    fx.crash(&disk).assert_contents(&model);
 }
 
 /// Writes a commit of three blocks, loses the second in a crash, and reopens the store.
@@ -254,7 +263,7 @@ fn torn_tail_is_truncated_without_damage_report() {
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
 /// Returns the store, the disk, the active segment and the acknowledged data.
 fn log_with_large_toc(durability: Durability) -> (Fixture, SimulatedDisk, SegmentId, Model) {
-    let (mut fx, disk) = Fixture::with_options(13, FileOptions { durability, ..small_options() });
+    let (mut fx, disk) = Fixture::with_options(14, FileOptions { durability, ..small_options() });
     let mut model = Model::new();
     for number in 0..600 {
         fx.set(&key(number), b"v");
@@ -324,13 +333,12 @@ fn open_error(disk: &SimulatedDisk) -> String {
 }
 
 #[test]
-fn truncated_file_is_refused() {
+fn extended_file_is_refused() {
     let (fx, disk, _) = five_segment_log(7);
     let (file, _) = fx.location_of(&key(0));
     disk.crash();
-    disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
-    let expected =
-        "has 61440 bytes instead of 65536: it was truncated, or belongs to another store";
+    disk.truncate(file, u64::from(SEGMENT_BYTES) + 4_096);
+    let expected = "has 69632 bytes instead of 65536: it was extended, or belongs to another store";
     assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 
@@ -397,21 +405,36 @@ fn file_with_live_damage_is_never_reused() {
 }
 
 #[test]
-fn segment_with_damaged_contents_is_never_used_again() {
-    let (fx, disk, mut model) = five_segment_log(10);
+fn segment_with_damaged_contents_is_replaced() {
+    let (fx, disk, model) = five_segment_log(10);
     let (file, _) = fx.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - 10, 0);
-    let original_bytes = disk.bytes(file);
-    let mut fx = fx.reopen(disk.clone());
-    for round in 2..6 {
-        assert_eq!(fx.recovered.damages.len(), 1);
-        fill(&mut fx, &mut model, 0..200, round);
-        fx.run_until_idle(&disk);
-        assert_eq!(disk.bytes(file), original_bytes, "round {round}");
-        fx = fx.crash(&disk);
-        fx.assert_contents(&model);
-    }
+    assert_damage_ends(fx.reopen(disk.clone()), &disk, &model);
+}
+
+fn assert_damage_ends(mut fx: Fixture, disk: &SimulatedDisk, model: &Model) {
+    assert_eq!((fx.stats().damaged_file_count, fx.stats().lost_count), (1, 0));
+    fx.run_by_deadlines(disk);
+    let mut fx = fx.crash(disk);
+    assert_eq!(check_offline(disk), []);
+    fx.assert_contents(model);
+}
+
+#[test]
+fn unreadable_tombstone_resurrects_no_key() {
+    let (mut fx, disk) = Fixture::new(10);
+    // Large commits leave too little dead space for ordinary compaction.
+    let mut model: Model = (0..600).map(|number| (key(number), vec![1; 1_000])).collect();
+    model.iter().for_each(|(key, value)| fx.set(key, value));
+    fx.delete(&key(0));
+    model.remove(&key(0));
+    let (file, offset) = fx.location_of(&key(0));
+    fx.roll();
+    fx.run_until_idle(&disk);
+    disk.flip_bit(file, offset + 14, 0);
+    fx.store.quarantine(file, 0, "as the scrub would");
+    assert_damage_ends(fx, &disk, &model);
 }
 
 #[test]
@@ -419,9 +442,10 @@ fn quarantined_file_does_not_keep_compaction_busy() {
     let (fx, disk, _) = five_segment_log(11);
     let (file, _) = fx.location_of(&key(0));
     disk.crash();
-    flip_headers(&disk, file);
+    // A live record that is corrupt keeps the file.
+    disk.flip_bit(file, fx.location_of(&key(0)).1 + 500, 3);
     let mut fx = fx.reopen(disk.clone());
-    for number in 0..4_000 {
+    for number in 1..4_000 {
         fx.set(&key(number), &[7; 100]);
         fx.delete(&key(number));
         if number % 4 == 0 {
@@ -442,14 +466,12 @@ fn duplicate_segment_is_harmless() {
         fx.commit();
         disk.crash();
         let (bytes, copy) = (disk.bytes(file).unwrap(), FileId(20));
-        disk.put(copy, bytes.clone());
+        disk.put(copy, bytes);
         let mut fx = fx.reopen(disk.clone());
         let found = only_damage(&fx.recovered.damages);
         assert_eq!(found.file, copy.name());
         assert_eq!(found.part, DamagedPart::DuplicateSegment);
         fx.assert_contents(&model);
-        disk.crash();
-        assert_eq!(disk.bytes(copy), Some(bytes), "it is kept");
     }
 }
 

@@ -83,3 +83,43 @@ fn expired_keys_cause_no_eviction_or_rejection() {
         }
     }
 }
+
+/// Recovery takes several passes here, because the dead keys exceed the limit.
+#[test]
+fn recovery_restores_no_reclaimed_entries() {
+    for tombstones in [Tombstones::Drop, Tombstones::Keep] {
+        let (memory_bytes_max, eviction) = (Some(LIMIT_BYTES), Eviction::Lru);
+        let options = Options { memory_bytes_max, eviction, ..contract::options(tombstones) };
+        let (mut fx, _) = Fixture::with_options(1, file_options(1 << 18, 0));
+        let (disk, config) = (SimulatedDisk::new(1, Faults::NONE), fx.config.clone());
+        // A node opens its stores without knowing the time.
+        let open = || FileStorage::open(disk.clone(), config.clone(), &options, WallTime::EPOCH);
+        fx.store = open().unwrap().0;
+        fx.store.pin();
+        let (mut rng, mut model) = (Rng::with_seed(1), Model::new());
+        for number in 1..=8_000 {
+            fx.set(&key(number), b"old");
+            match rng.u8(..20) {
+                0 => drop(model.insert(key(number), b"old".to_vec())),
+                1..5 => fx.delete(&key(number)),
+                _ => fx.apply(&key(number), Some(b"new"), Some(fx.now + Duration::from_secs(1))),
+            }
+            if number % 500 == 0 {
+                fx.commit();
+                fx.now = fx.now + Duration::from_secs(1);
+                fx.store.collect_expired(20_000, fx.now);
+                fx.store.purge_tombstones(Token::MIN, fx.store.version_max(), usize::MAX);
+            }
+        }
+        fx.run_until_idle(&disk);
+        for _ in 0..2 {
+            disk.crash();
+            fx.store = open().unwrap().0;
+            let stats = fx.store.stats();
+            assert_eq!((stats.key_count, stats.tombstone_count), (model.len() as u64, 0));
+            assert!(stats.memory_bytes < LIMIT_BYTES / 2, "{stats:?}");
+            fx.run_until_idle(&disk);
+            fx.assert_contents(&model);
+        }
+    }
+}

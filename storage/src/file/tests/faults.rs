@@ -161,7 +161,8 @@ fn previously_full_log_becomes_idle() {
             fx.delete(&number.to_be_bytes());
             (0..2_000).for_each(|_| fx.tick());
             fx.tick_after(Duration::from_secs(1));
-            (0..2_000).for_each(|_| fx.tick());
+            // This is no multiple of the interval at which surplus files are removed.
+            (0..2_500).for_each(|_| fx.tick());
             assert!(!fx.is_active(&disk), "after {number} of {count}: {:?}", fx.stats());
         }
     }

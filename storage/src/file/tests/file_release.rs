@@ -38,7 +38,7 @@ impl Disk for LinkedDisk {
                 links.deleted_shared_count += u64::from(links.shared.remove(&file));
                 true
             }
-            Op::Write { offset, .. } => *offset == 0,
+            Op::Write { offset, .. } => *offset == 0 && file.is_log(),
             Op::Create { .. } | Op::Sync { .. } | Op::Read { .. } => false,
         };
         let id = self.disk.submit(op);
@@ -91,7 +91,7 @@ impl Churn {
     fn step(&mut self) {
         let key = self.rng.u32(..100).to_be_bytes();
         self.fx.set(&key, &vec![7; self.rng.usize(..3_000)]);
-        self.fx.tick();
+        (0..2).for_each(|_| self.fx.tick());
         if self.rng.u8(..50) == 0 {
             self.fx.tick_after(Duration::from_secs(5));
         }

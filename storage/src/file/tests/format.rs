@@ -20,7 +20,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use super::*;
-use crate::file::format::{FORMAT, FORMAT_MIN};
+use crate::file::format::ledger::{Condition, Ledger, LedgerEntry, Reclaimed};
+use crate::file::format::{FORMAT, FORMAT_MIN, SegmentId};
 
 const LINE_BYTES: usize = 32;
 const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
@@ -45,7 +46,7 @@ fn edited_value() -> Vec<u8> {
 
 /// Creates a directory with one sealed and one unsealed segment.
 fn write_directory() -> SimulatedDisk {
-    let (mut fx, disk) = Fixture::with_options(1, file_options(SEGMENT_BYTES, 1 << 20));
+    let (mut fx, disk) = Fixture::with_options(5, file_options(SEGMENT_BYTES, 1 << 20));
     fx.set(b"cleared", b"gone");
     fx.commit();
     let cleared = contract::version(2);
@@ -78,7 +79,7 @@ fn write_directory() -> SimulatedDisk {
 
 fn dump(disk: &SimulatedDisk) -> String {
     let mut text = String::new();
-    for (file, len) in disk.files() {
+    for (file, len) in disk.files().into_iter().filter(|(file, _)| file.is_log()) {
         writeln!(text, "file {:010}.log of {len} bytes", file.0).unwrap();
         let bytes = disk.bytes(file).unwrap();
         for (number, line) in bytes.chunks(LINE_BYTES).enumerate() {
@@ -130,6 +131,20 @@ fn written_log_matches_the_fixture() {
         "the bytes on disk differ from format {FORMAT}, which existing nodes use: {difference:?}. \
          If the change is intended, increment FORMAT and add a fixture with UPDATE_FIXTURE=1"
     );
+}
+
+#[test]
+fn ledger_keeps_its_format() {
+    let entry =
+        LedgerEntry { segment: SegmentId(7), end: 1 << 16, condition: Condition::Incomplete };
+    let [swept, collected] = [9, 5].map(contract::version);
+    let reclaimed = Reclaimed { cutoff: START, swept, collected };
+    let mut entries = vec![None; Ledger::capacity(8_192)];
+    entries[100] = Some(entry);
+    let ledger = Ledger { entries, has_loss: true, reclaimed };
+    let bytes = ledger.encode(8_192);
+    assert_eq!(Ledger::decode(&bytes), Some(ledger));
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(&bytes), 11_326_952_130_159_190_307);
 }
 
 /// A key, its value, its version number, and its expiry.

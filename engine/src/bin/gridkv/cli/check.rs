@@ -152,7 +152,7 @@ fn to_lines(reports: &[ShardReport]) -> Vec<String> {
         0 => format!("intact: {key_count} keys in {} shards", reports.len()),
         count => format!(
             "DAMAGED: {count} locations, {key_count} keys are readable; restore a snapshot into a \
-             new directory, or continue without the lost records"
+             new directory, or continue without the lost records (see `--accept-loss`)"
         ),
     });
     lines

@@ -105,7 +105,9 @@ fn damaged_chain_is_an_error() {
         let (file, offset) = [fx.location_of(KEY)].into_iter().chain(deltas).nth(damaged).unwrap();
         fx.roll();
         fx.set(b"later", b"");
-        fx.run_by_deadlines(&disk);
+        while fx.store.is_sealing(&file.name()) {
+            fx.tick();
+        }
         disk.flip_bit(file, offset + 20, 0);
         let mut fx = fx.crash(&disk);
         assert_eq!(fx.stats().unrepaired_count, 1);

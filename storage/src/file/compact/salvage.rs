@@ -1,0 +1,101 @@
+//! Compaction of damaged files, which gives damage an end.
+//!
+//! Compaction skips what it cannot read, and copies the rest. The file is then kept only as long as
+//! an unreadable record may matter:
+//!
+//! - A live record stays until it is repaired, replaced or deleted, and its reads fail meanwhile.
+//! - A tombstone is still effective through the table of contents, but cannot be copied without its
+//!   key. The older segments are compacted instead, after which it shadows nothing.
+
+use super::{Candidate, Job, Stage, retained_bytes};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId};
+use crate::file::FileStorage;
+use crate::file::format::{COMMIT_HEADER_BYTES, CommitHeader, GRANULE_BYTES, read_record};
+use crate::file::log::{FileMeta, FileState};
+
+/// Bytes to read for a commit of unknown length. A longer commit consists of a single record.
+const UNKNOWN_COMMIT_BYTES: usize = 1 << 20;
+
+impl<D: Disk> FileStorage<D> {
+    /// Marks a sealed file as damaged. Its readable records remain available.
+    pub(in crate::file) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
+        self.damaged_count += 1;
+        self.request_images();
+        self.log.mark_damaged(file);
+        let file = self.log.disk.name(file);
+        tracing::error!(
+            directory = %self.directory, file, offset, reason,
+            "a WAL segment is damaged; its readable records will be copied"
+        );
+    }
+
+    /// Returns the number of damaged files that a snapshot would include.
+    pub(in crate::file) fn damaged_file_count(&self) -> u64 {
+        let is_damaged = |file: &&FileMeta| match file.state {
+            FileState::Emptied => file.damage.is_salvaged,
+            state => state == FileState::Damaged,
+        };
+        self.log.files.iter().flatten().filter(is_damaged).count() as u64
+    }
+
+    /// Chooses the next step towards freeing a damaged file.
+    pub(super) fn pick_for_damage(&self) -> Option<Job> {
+        // The file may be the only evidence of a loss.
+        if !self.log.ledger.is_durable() {
+            return None;
+        }
+        let oldest_segments = self.log.oldest_segments();
+        let candidate = |(file, meta): (FileId, &FileMeta)| {
+            let retained = retained_bytes(file, meta, &oldest_segments);
+            Candidate { retained, gain: 0, file, segment: meta.id }
+        };
+        let is_oldest =
+            |it: &FileMeta| it.id == oldest_segments.oldest() && it.state == FileState::Sealed;
+        let mut damaged =
+            self.log.numbered_files().filter(|(_, it)| it.state == FileState::Damaged);
+        let chosen = damaged.find_map(|(file, meta)| {
+            let own = candidate((file, meta));
+            match meta.live_bytes {
+                0 if own.retained == 0 => Some(own),
+                _ if self.log.is_short() => None,
+                _ if !meta.damage.is_salvaged => Some(own),
+                0 => self.log.numbered_files().find(|(_, it)| is_oldest(it)).map(candidate),
+                _ => None,
+            }
+        })?;
+        Some(Job { is_urgent: false, ..self.new_job(chosen) })
+    }
+
+    /// Records that the bytes at offset `at` of the current chunk are invalid.
+    fn on_invalid_bytes(&mut self, job: &mut Job, at: usize) {
+        // Recovery has given up on the unreadable records of an incomplete file.
+        if !job.has_skipped && !self.log.file(job.file).damage.is_incomplete {
+            job.has_skipped = true;
+            self.quarantine(job.file, job.offset + at, "a commit is damaged");
+        }
+    }
+
+    /// Handles a chunk that does not start with a valid commit.
+    pub(super) fn skip_commit_header(&mut self, job: &mut Job, bytes: Buffer) {
+        self.on_invalid_bytes(job, 0);
+        let FileMeta { data_end, damage, .. } = *self.log.file(job.file);
+        let mut blocks = (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES);
+        let next = blocks.find(|at| CommitHeader::read(job.segment, &bytes[*at..]).is_some());
+        let has_more = job.offset + bytes.len() < data_end as usize;
+        if next.is_none() && has_more && bytes.len() < UNKNOWN_COMMIT_BYTES {
+            return self.read_chunk(job, UNKNOWN_COMMIT_BYTES);
+        }
+        let end = next.unwrap_or(bytes.len());
+        // The records of this commit are in use only if a table of contents has listed them.
+        let at = if damage.is_incomplete { end } else { COMMIT_HEADER_BYTES };
+        job.stage = Stage::Copying { bytes, at, end };
+    }
+
+    /// Returns the offset of the next valid record after `at`, or of the place to resume the search.
+    pub(super) fn skip_record(&mut self, job: &mut Job, commit: &[u8], at: usize) -> usize {
+        self.on_invalid_bytes(job, at);
+        let end = (at + BLOCK_BYTES).min(commit.len());
+        let mut offsets = (at + GRANULE_BYTES..end).step_by(GRANULE_BYTES);
+        offsets.find(|it| read_record(job.segment, &commit[*it..]).is_some()).unwrap_or(end)
+    }
+}
