@@ -240,6 +240,10 @@ pub(crate) fn run_blocking<D: Disk>(disk: &mut D, op: Op) -> io::Result<Option<B
     loop {
         disk.wait()?;
         while let Some(completion) = disk.poll() {
+            debug_assert_eq!(
+                completion.id, id,
+                "the completion of another operation would be lost"
+            );
             if completion.id == id {
                 return completion.result.map(|()| completion.buffer);
             }

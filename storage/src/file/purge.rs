@@ -10,8 +10,11 @@
 //!   a=1  b=2  |  purge: a to m  |  a=7        recovery skips a=1 and b=2, and keeps a=7
 //!             ^ the purge location
 //! ```
+//!
+//! A [`Revocation`] is a purge record that selects by timestamp instead. It rolls writes back.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
 
@@ -64,6 +67,24 @@ impl Purge {
     }
 }
 
+/// Voids the records that were written at these timestamps, in the segments before `origin`.
+#[derive(Clone, Debug)]
+pub(super) struct Revocation {
+    pub(super) timestamps: RangeInclusive<Timestamp>,
+    pub(super) origin: SegmentId,
+}
+
+impl Revocation {
+    /// The node in the version of its record. That of a [`Purge`] is 0.
+    const TAG: NodeId = NodeId(1);
+
+    /// Decodes the TOC entry of a purge record, which has the timestamps in place of the tokens.
+    pub(super) fn from_entry(entry: &TocEntry) -> Option<Self> {
+        let timestamps = Timestamp(entry.token.0)..=entry.version.timestamp;
+        (entry.version.node == Self::TAG).then_some(Self { timestamps, origin: entry.origin })
+    }
+}
+
 /// All purges of a WAL, indexed by token.
 #[derive(Debug, Default)]
 pub(super) struct PurgeMap {
@@ -73,6 +94,8 @@ pub(super) struct PurgeMap {
     location_max: LogLocation,
     /// Size of `steps` at which obsolete entries are pruned next.
     prune_threshold: usize,
+    /// There is at most one for each crash whose segments still exist.
+    pub(super) revocations: Vec<Revocation>,
 }
 
 impl PurgeMap {
@@ -80,9 +103,17 @@ impl PurgeMap {
         self.steps.is_empty()
     }
 
-    /// Returns true if a record with this token at this location is purged.
+    /// Returns true if a record with this token and version at this location is purged or revoked.
     #[inline]
-    pub(super) fn is_purged(&self, token: Token, location: LogLocation) -> bool {
+    pub(super) fn is_void(&self, token: Token, version: Version, location: LogLocation) -> bool {
+        let revokes = |it: &Revocation| {
+            location.segment < it.origin && it.timestamps.contains(&version.timestamp)
+        };
+        self.is_purged(token, location) || self.revocations.iter().any(revokes)
+    }
+
+    #[inline]
+    fn is_purged(&self, token: Token, location: LogLocation) -> bool {
         location < self.location_max && location < self.purged_before(token)
     }
 
@@ -108,7 +139,10 @@ impl PurgeMap {
     /// Adds a WAL entry if it is a purge record.
     pub(super) fn replay(&mut self, entry: &TocEntry) {
         if entry.kind == Kind::Purge {
-            self.add(&Purge::from_entry(entry));
+            match Revocation::from_entry(entry) {
+                Some(revocation) => self.revocations.push(revocation),
+                None => self.add(&Purge::from_entry(entry)),
+            }
         }
     }
 
@@ -169,7 +203,24 @@ impl<D: Disk> FileStorage<D> {
         purge: &Purge,
         priority: Priority,
     ) -> Result<(), AppendError> {
-        let version = Version { timestamp: Timestamp(purge.last.0), node: NodeId(0) };
+        self.append_tagged(purge, NodeId(0), priority)
+    }
+
+    pub(super) fn append_revocation(&mut self, revocation: &Revocation) -> Result<(), AppendError> {
+        let Revocation { timestamps, origin } = revocation;
+        let before = LogLocation::new(SegmentId(origin.0.saturating_sub(1)), 0);
+        let fields =
+            Purge { first: Token(timestamps.start().0), last: Token(timestamps.end().0), before };
+        self.append_tagged(&fields, Revocation::TAG, Priority::Compaction)
+    }
+
+    fn append_tagged(
+        &mut self,
+        purge: &Purge,
+        tag: NodeId,
+        priority: Priority,
+    ) -> Result<(), AppendError> {
+        let version = Version { timestamp: Timestamp(purge.last.0), node: tag };
         let key = purge.key();
         let mutation = Mutation::new(&key, None, version);
         let append = Append {

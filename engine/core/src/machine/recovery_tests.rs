@@ -245,3 +245,56 @@ fn logs_have_transactions_in_the_same_order() {
     });
     assert_eq!(one, other);
 }
+
+/// The deleted values are several times as large as the space that the log has left.
+#[test]
+#[ignore = "slow"]
+fn rollback_needs_no_space_for_old_values() {
+    let disks = disks();
+    let mut pair = pair_with(&disks, Durability::None);
+    let keys: Vec<_> = (0..20).map(|it| format!("{{b}}{it}")).chain(["a".to_owned()]).collect();
+    for key in &keys {
+        pair.send(&format!("SETRANGE {key} 299999 v"));
+        pair.run_until_idle();
+    }
+    (0..2).for_each(|id| sync(&mut pair, id));
+    pair.exec(&[&format!("DEL {}", keys.join(" "))]);
+    exchange(&mut pair);
+    sync(&mut pair, 0);
+    assert_eq!(store(&mut pair, 0).shard.stats().key_count, 0);
+    disks.iter().for_each(|it| it.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE }));
+    for _ in 0..2 {
+        let mut pair = try_recover(&disks, 10_000).unwrap();
+        keys.iter().for_each(|key| pair.send(&format!("STRLEN {key}")));
+        pair.run_until_idle();
+        assert_eq!(pair.replies, [":300000"; 21]);
+    }
+}
+
+/// Other writes use all the space that they can get between the vote of core 0 and its commit.
+#[test]
+#[ignore = "slow"]
+fn vote_keeps_its_space_on_a_filling_disk() {
+    let disks = disks();
+    let mut pair = pair_on(&disks);
+    pair.send_all(&["SETRANGE a 599999 v", "SET c 1"]);
+    pair.run_until_idle();
+    (0..2).for_each(|id| sync(&mut pair, id));
+    disks[0].set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
+    pair.exec(&["RENAME a b"]);
+    for id in (0..1_000).map(|it| it % 2) {
+        pair.cores[id].run_iteration(NOW);
+        pair.deliver_mail(id);
+        if store(&mut pair, 1).shard.stats().key_count == 0 {
+            break;
+        }
+    }
+    assert_eq!([0, 1].map(|id| store(&mut pair, id).shard.stats().key_count), [1, 0]);
+    for number in 0..100 {
+        pair.send(&format!("SETRANGE {{b}}{number} 49999 v"));
+        (0..20).for_each(|_| _ = pair.cores[0].run_iteration(NOW));
+    }
+    pair.run_until_idle();
+    assert_eq!(pair.replies[2], "*1 +OK");
+    assert!(pair.replies.iter().any(|it| it.contains("DISKFULL")));
+}

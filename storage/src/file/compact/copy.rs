@@ -8,7 +8,7 @@ use crate::disk::Disk;
 use crate::file::format::{Kind, LogLocation, Record, TocEntry, record_bytes, size_u32};
 use crate::file::index::{KeyId, Location, RecordMeta};
 use crate::file::log::{Append, AppendError, Priority};
-use crate::file::purge::Purge;
+use crate::file::purge::{Purge, Revocation};
 use crate::file::recovery::scan;
 use crate::file::{FileStorage, is_expired};
 
@@ -35,7 +35,9 @@ impl<D: Disk> FileStorage<D> {
             Kind::Value | Kind::Delta | Kind::Tombstone | Kind::Expired | Kind::Clear => {}
         }
         let token = self.token_key.token(mutation.key);
-        if kind.has_key() && self.purges.is_purged(token, LogLocation::new(job.segment, offset)) {
+        if kind.has_key()
+            && self.purges.is_void(token, mutation.version, LogLocation::new(job.segment, offset))
+        {
             return CopyOutcome::Done;
         }
         let key_id = self.key_id(token, mutation.key);
@@ -97,7 +99,10 @@ impl<D: Disk> FileStorage<D> {
         if job.oldest_other >= entry.origin {
             return CopyOutcome::Done;
         }
-        let copied = self.append_purge(&Purge::from_entry(entry), Priority::Compaction);
+        let copied = match Revocation::from_entry(entry) {
+            Some(revocation) => self.append_revocation(&revocation),
+            None => self.append_purge(&Purge::from_entry(entry), Priority::Compaction),
+        };
         self.outcome_of(copied)
     }
 

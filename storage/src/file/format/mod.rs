@@ -87,7 +87,7 @@ pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 8;
+pub(crate) const FORMAT: u32 = 9;
 /// The oldest readable format. Later formats only add value types and record kinds, which older
 /// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;

@@ -354,9 +354,11 @@ impl<D: Disk> FileStorage<D> {
             let Mutation { key, version, .. } = record.mutation;
             let is_purged = || {
                 record.header.kind.has_key()
-                    && self
-                        .purges
-                        .is_purged(self.token_key.token(key), LogLocation::new(id, offset))
+                    && self.purges.is_void(
+                        self.token_key.token(key),
+                        version,
+                        LogLocation::new(id, offset),
+                    )
             };
             if version.timestamp > cut || is_purged() {
                 return;

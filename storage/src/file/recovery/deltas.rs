@@ -24,7 +24,7 @@ const READ_BYTES_MAX: usize = 1 << 20;
 const GAP_BYTES_MAX: usize = 32 << 10;
 
 /// The intact records that have been read, by location.
-pub(super) type Archives = BTreeMap<Location, (Kind, AlignedVec)>;
+type Archives = BTreeMap<Location, (Kind, AlignedVec)>;
 
 impl<D: Disk> FileStorage<D> {
     /// Applies deltas, which are in WAL order and newer than the records in the index.
@@ -60,10 +60,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads and verifies records, blocking the caller.
-    pub(super) fn read_archives(
-        &mut self,
-        mut records: Vec<RecordMeta>,
-    ) -> Result<Archives, RecoveryError> {
+    fn read_archives(&mut self, mut records: Vec<RecordMeta>) -> Result<Archives, RecoveryError> {
         records.sort_unstable_by_key(|it| it.location);
         // Each range, with the number of its records.
         let mut ranges = Vec::<(ByteRange, usize)>::new();
@@ -111,7 +108,7 @@ impl<D: Disk> FileStorage<D> {
 }
 
 /// Applies deltas to an image. Returns `None` unless all are intact and each follows the previous one.
-pub(super) fn rebuild(
+fn rebuild(
     key_id: KeyId,
     image: RecordMeta,
     deltas: impl Iterator<Item = RecordMeta>,

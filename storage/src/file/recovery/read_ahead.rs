@@ -54,6 +54,12 @@ impl ReadAhead {
             }
             disk.wait()?;
             while let Some(completion) = disk.poll() {
+                let is_own =
+                    completion.id == id || self.in_flight.iter().any(|it| it.0 == completion.id);
+                assert!(
+                    is_own,
+                    "no other operation is in flight, because its completion would be lost"
+                );
                 self.completed.insert(completion.id, completion);
             }
         };

@@ -453,7 +453,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             }
             store.log.version_max = store.log.version_max.max(entry.version);
             let location = LogLocation::new(id, entry.offset);
-            if entry.kind.has_key() && store.purges.is_purged(entry.token, location) {
+            if entry.kind.has_key() && store.purges.is_void(entry.token, entry.version, location) {
                 return None;
             }
         }

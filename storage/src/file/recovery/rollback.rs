@@ -1,35 +1,32 @@
 //! Undoes the latest writes, for the [recovery point](crate::backend::RecoveryPoint) of a node.
 //!
-//! The records that they replaced are still in the WAL, and are appended again. Nothing is truncated,
-//! so the WAL needs no special treatment afterwards. The cost is two passes over the tables of
-//! contents, and a read for each key.
+//! The records that they replaced are still in the WAL. One [`Revocation`] voids the writes, and the index
+//! points to those records again. The disk space needed is therefore constant, however large they are.
+//! The cost is two passes over the tables of contents, and a read for each chain of deltas.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 
-use gridkv_cluster::model::mutation;
-use gridkv_cluster::{Mutation, Timestamp, Token, Version};
+use gridkv_cluster::{Timestamp, Token, Version};
 
-use super::deltas::rebuild;
 use super::entry_meta;
 use super::inventory::read;
 use super::scan::scan;
-use crate::backend::Error;
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::file::format::{
-    DATA_START, HeaderBlock, Kind, LogLocation, TocEntry, parse_header, read_toc, read_trailer,
-    toc_bytes,
+    DATA_START, HeaderBlock, Kind, LogLocation, SegmentId, TocEntry, parse_header, read_toc,
+    read_trailer, toc_bytes,
 };
 use crate::file::index::{KeyId, RecordMeta};
-use crate::file::log::{FileMeta, FileState, Priority};
+use crate::file::log::{AppendError, FileMeta, FileState};
+use crate::file::purge::Revocation;
 use crate::file::{FileStorage, RecoveryError};
 
 /// A key that was written at an undone timestamp.
 struct Undone {
     token: Token,
-    /// One of those writes.
-    write: RecordMeta,
+    fingerprint: u32,
     /// The last image or tombstone before them, and the deltas in between.
     base: Option<RecordMeta>,
     deltas: BTreeMap<Version, RecordMeta>,
@@ -38,27 +35,31 @@ struct Undone {
 impl<D: Disk> FileStorage<D> {
     /// See [`Log::roll_back`](crate::Log::roll_back).
     pub(in crate::file) fn undo(&mut self, undone: &RangeInclusive<Timestamp>) -> io::Result<()> {
-        for Undone { token, write, base, deltas } in
-            self.find_undone(undone).map_err(io::Error::other)?
-        {
-            let records = deltas.values().copied().chain([base.unwrap_or(write)]).collect();
-            let archives = self.read_archives(records).map_err(io::Error::other)?;
-            // The hashes are computed from the key.
-            let unused = KeyId { position: 0, fingerprint: 0 };
-            let previous = base.and_then(|it| rebuild(unused, it, deltas.into_values(), &archives));
-            let timestamp = Timestamp(self.log.version_max.timestamp.0 + 1);
-            let version = Version { timestamp, ..Version::ZERO };
-            let written = archives.get(&write.location).and_then(|it| mutation::access(&it.1).ok());
-            let mutation = match (&previous, written) {
-                (Some(it), _) => Mutation { version, ..it.record().mutation(&it.key) },
-                (None, Some(written)) => Mutation::new(written.key, None, version),
-                (None, None) => {
-                    tracing::error!(directory = %self.directory, "cannot roll back to a damaged record");
-                    continue;
-                }
-            };
-            self.append_blocking(token, &mutation)?;
+        self.revoke(undone)?;
+        // The reads of deltas must be the only operations in flight.
+        self.quiesce();
+        let keys = self.find_undone(undone).map_err(io::Error::other)?;
+        let mut all_deltas = Vec::new();
+        for Undone { token, fingerprint, base, deltas } in &keys {
+            let key_id = KeyId { position: self.range.position(*token), fingerprint: *fingerprint };
+            self.uncache(*token);
+            self.drop_dirty(*token, key_id);
+            if let Some(current) = self.index.find(key_id) {
+                self.index.remove(key_id);
+                self.mark_dead(&current);
+            }
+            if let Some(base) = base {
+                self.index.put(key_id, base);
+                self.mark_live(base);
+                all_deltas.extend(deltas.values().map(|delta| (key_id, *delta)));
+            }
         }
+        // The recovery of deltas leaves the counting of all chains to its caller.
+        for link in self.dirty.links() {
+            self.log.file_mut(link.location.file).live_bytes -= u64::from(link.record_bytes);
+        }
+        self.recover_deltas(all_deltas).map_err(io::Error::other)?;
+        self.add_live_delta_bytes();
         Ok(())
     }
 
@@ -70,11 +71,18 @@ impl<D: Disk> FileStorage<D> {
         let (mut keys, mut cleared) = (BTreeMap::new(), Version::ZERO);
         for file in self.segment_files() {
             for entry @ TocEntry { token, .. } in self.list_records(file)? {
-                if entry.kind.has_key() && undone.contains(&entry.version.timestamp) {
-                    let (write, deltas) = (entry_meta(file, &entry), BTreeMap::new());
+                if entry.kind.has_key()
+                    && self.range.contains(token)
+                    && undone.contains(&entry.version.timestamp)
+                {
                     keys.insert(
                         (token, entry.fingerprint),
-                        Undone { token, write, base: None, deltas },
+                        Undone {
+                            token,
+                            fingerprint: entry.fingerprint,
+                            base: None,
+                            deltas: BTreeMap::new(),
+                        },
                     );
                 }
             }
@@ -88,7 +96,11 @@ impl<D: Disk> FileStorage<D> {
                     && entry.version.timestamp < *undone.start()
                     && let Some(key) = keys.get_mut(&(entry.token, entry.fingerprint))
                     && key.base.is_none_or(|it| it.version <= entry.version)
-                    && !self.purges.is_purged(entry.token, LogLocation::new(id, entry.offset))
+                    && !self.purges.is_void(
+                        entry.token,
+                        entry.version,
+                        LogLocation::new(id, entry.offset),
+                    )
                 {
                     if entry.kind == Kind::Delta {
                         key.deltas.insert(entry.version, entry_meta(file, &entry));
@@ -131,22 +143,24 @@ impl<D: Disk> FileStorage<D> {
         Ok(scan(id, &read(disk, file, 0, data_end)?, &self.token_key).entries)
     }
 
-    fn append_blocking(&mut self, token: Token, mutation: &Mutation<'_>) -> io::Result<()> {
-        let key_id = self.key_id(token, mutation.key);
-        loop {
-            match self.apply_newer(key_id, mutation, token, self.now, Priority::Compaction) {
-                Err(Error::Busy(_)) => self.log.request_commit(),
-                Err(Error::DiskFull) => return Err(io::ErrorKind::StorageFull.into()),
-                result => return result.map(drop).map_err(io::Error::other),
+    /// Appends the revocation, blocking the caller.
+    fn revoke(&mut self, undone: &RangeInclusive<Timestamp>) -> io::Result<()> {
+        let end = self.log.next_location().ok_or(io::ErrorKind::StorageFull)?;
+        let revocation =
+            Revocation { timestamps: undone.clone(), origin: SegmentId(end.segment.0 + 1) };
+        while let Err(error) = self.append_revocation(&revocation) {
+            if error == AppendError::Failed {
+                return Err(io::Error::other("a write to the log failed"));
             }
-            let was_preparing = self.log.is_preparing_oversized();
+            self.log.request_commit();
             self.log.tick(self.log.now());
-            if self.log.is_busy() {
-                self.log.disk.wait()?;
-                self.poll_completions();
-            } else if !was_preparing || self.log.is_preparing_oversized() {
+            if !self.log.is_busy() {
                 return Err(io::ErrorKind::StorageFull.into());
             }
+            self.log.disk.wait()?;
+            self.poll_completions();
         }
+        self.purges.revocations.push(revocation);
+        Ok(())
     }
 }
