@@ -60,7 +60,7 @@ pub(super) struct Context {
     pub(super) run_count: Cell<u64>,
 }
 
-fn pause_script() {
+pub(super) fn pause_script() {
     // The next script must not find this one's host.
     if HOST.is_set() {
         HOST.with(|_| coroutine::pause());
@@ -71,7 +71,7 @@ fn pause_script() {
 
 /// Like [`working_memory::charge`], within a script.
 #[inline]
-pub(super) fn charge(purpose: MemoryUse, bytes: usize) {
+fn charge(purpose: MemoryUse, bytes: usize) {
     if !working_memory::try_charge(purpose, bytes) {
         pause_script();
     }

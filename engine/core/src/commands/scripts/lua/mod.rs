@@ -177,9 +177,9 @@ impl Interpreter {
         self.runner.libraries.bind.call((&*chunk, self.lua.create_string(name)?)).map(Rc::new)
     }
 
-    /// Collects garbage if there is much of it. Returns false if that does not free the memory.
-    fn trim(&mut self) -> bool {
-        let is_small = || self.lua.used_memory() <= GARBAGE_BYTES_MAX;
+    /// Collects garbage if the heap exceeds `bytes_max`. Returns false if that does not free the memory.
+    fn trim(&mut self, bytes_max: usize) -> bool {
+        let is_small = || self.lua.used_memory() <= bytes_max;
         if is_small() || self.runner.release_arguments().is_err() {
             return is_small();
         }
@@ -208,6 +208,7 @@ fn with_lua<T>(
     if std::mem::replace(&mut interpreter.memory_bytes_max, max_bytes) != max_bytes {
         interpreter.lua.set_memory_limit(max_bytes).map_err(|error| to_failure(&error))?;
     }
+    let initial_bytes = interpreter.lua.used_memory();
     let result = work(&mut interpreter).map_err(|error| to_failure(&error));
     let result = match interpreter.context.limit_error() {
         Some(_) if interpreter.context.is_suspended() => Err(Error::Busy.into()),
@@ -218,8 +219,12 @@ fn with_lua<T>(
         }),
     };
     interpreter.context.finish();
+    if interpreter.context.is_suspended() {
+        // The task of this script gets this interpreter, and may have to wait for memory.
+        interpreter.trim(initial_bytes + stack::UNMETERED_BYTES);
+    }
     // An interpreter whose memory cannot be freed is dropped.
-    if interpreter.trim() && IDLE.with_borrow(Vec::len) < IDLE_COUNT_MAX {
+    if interpreter.trim(GARBAGE_BYTES_MAX) && IDLE.with_borrow(Vec::len) < IDLE_COUNT_MAX {
         IDLE.with_borrow_mut(|idle| idle.push(interpreter));
     }
     result

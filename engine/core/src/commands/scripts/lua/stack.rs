@@ -16,10 +16,11 @@
 use std::ffi::{CStr, c_int, c_void};
 
 use mlua::{Function, Lua, Result, ffi};
+use rustix::mm::{Advice, madvise};
 
-use super::context::charge;
+use super::context::pause_script;
 use super::native::error_message;
-use crate::account::working_memory::MemoryUse;
+use crate::account::working_memory::{MemoryUse, try_charge};
 
 /// A position in a frame, from 1. The arguments of a function come first.
 pub(super) type Position = c_int;
@@ -29,7 +30,7 @@ const HEADROOM: c_int = ffi::LUA_MINSTACK;
 
 /// The heap of a task may grow by this much without a charge, which is about the size of an empty
 /// interpreter. The garbage of an ordinary script depends on earlier ones, and must not decide who waits.
-const UNMETERED_BYTES: usize = 256 << 10;
+pub(super) const UNMETERED_BYTES: usize = 256 << 10;
 
 type Native = Box<dyn Fn(&mut Stack) -> Result<c_int>>;
 
@@ -93,9 +94,9 @@ unsafe extern "C-unwind" fn call_native(state: *mut ffi::lua_State) -> c_int {
 /// Luau calls this after it has allocated a block, and before it fills the block.
 unsafe extern "C-unwind" fn on_allocate(
     state: *mut ffi::lua_State,
-    _block: *mut c_void,
-    _old_bytes: usize,
-    _new_bytes: usize,
+    block: *mut c_void,
+    old_bytes: usize,
+    new_bytes: usize,
     _category: u8,
     _type: c_int,
     _tag: c_int,
@@ -105,9 +106,19 @@ unsafe extern "C-unwind" fn on_allocate(
     let (bytes, initial_bytes) = unsafe {
         (ffi::lua_totalbytes(state, -1), ffi::lua_getthreaddata(ffi::lua_mainthread(state)).addr())
     };
-    if bytes > initial_bytes + UNMETERED_BYTES {
-        charge(MemoryUse::Lua, bytes - initial_bytes);
+    if bytes <= initial_bytes + UNMETERED_BYTES || try_charge(MemoryUse::Lua, bytes - initial_bytes)
+    {
+        return;
     }
+    // The allocator may have reused resident pages, which every waiting script would then hold.
+    let page_bytes = rustix::param::page_size();
+    let start = (block.addr() + old_bytes).next_multiple_of(page_bytes);
+    let len = (block.addr() + new_bytes).saturating_sub(start) / page_bytes * page_bytes;
+    if len >= UNMETERED_BYTES {
+        // SAFETY: These pages lie within the part of the block that is not initialized yet.
+        let _ = unsafe { madvise(block.with_addr(start), len, Advice::LinuxDontNeed) };
+    }
+    pause_script();
 }
 
 impl Stack {
