@@ -54,6 +54,8 @@ SUITES = [
           ["--jobs 200", "--setups valkey"], [*APPS, VALKEY]),
     Suite("nightly", "backlog-delayed", "BullMQ's backlog with the default timeouts and 2 ms links", "apps/backlog",
           ["--libraries bullmq --setups restart kill --delay 2"], [*NODE, "nsenter"], isolated=True, exclusive=True),
+    Suite("nightly", "scarcity", "BullMQ and bulk work on a small disk with little memory, snapshots and kills",
+          "apps/scarcity.py", needs=[*NODE, "mkfs.ext4", "loop devices", MOUNT], exclusive=True),
     Suite("nightly", "import", "`gridkv import` of Valkey's dump and append-only files", "compatibility/import_files.py",
           needs=[VALKEY]),
     Suite("nightly", "restore", "the restore of a cluster, with and without a plan", "operations/restore.py",

@@ -46,7 +46,8 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 18] = [
+const FILE_PLACES: [&str; 19] = [
+    "engine/src/config/memory.rs",
     "engine/src/bin/gridkv/cli/",
     "engine/src/runtime/identity_files.rs",
     "engine/src/backup/restore/",
