@@ -48,5 +48,6 @@ pub mod wire;
 pub use model::hlc::HybridClock;
 pub use model::mutation::{Draft, Mutation, ValueType};
 pub use model::time::{Instant, Now, WallTime};
-pub use model::token::{ShardId, ShardRange, Slot, Token, TokenKey};
+pub use model::token::database::DatabaseZero;
+pub use model::token::{ClientSlot, ShardId, ShardRange, Slot, Token, TokenKey};
 pub use model::{MemberId, NodeId, Timestamp, Version};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 
 use crate::client::{Client, integer, items, report_field, text};
 
@@ -25,7 +25,7 @@ impl SlotMap {
 
     /// Returns the addresses of a key's slot, master first.
     pub fn addresses_of(&self, key: &str) -> &[SocketAddr] {
-        let slot = Slot::for_key(key.as_bytes()).number();
+        let slot = ClientSlot::for_key(key.as_bytes()).number();
         &self.0[self.0.partition_point(|(last, _)| *last < slot)].1
     }
 
@@ -46,7 +46,11 @@ impl SlotMap {
 
     /// Returns the error that redirects a request for `key` to its master.
     pub fn moved(&self, key: &str) -> String {
-        format!("MOVED {} {}", Slot::for_key(key.as_bytes()), self.addresses_of(key)[0])
+        format!(
+            "MOVED {} {}",
+            ClientSlot::for_key(key.as_bytes()).number(),
+            self.addresses_of(key)[0]
+        )
     }
 }
 

@@ -11,7 +11,8 @@ use super::{Corpus, Source};
 use crate::model::hlc::HybridClock;
 use crate::model::mutation::{self, Draft, Mutation};
 use crate::model::time::{Instant, Now, WallTime};
-use crate::model::token::{Slot, Token};
+use crate::model::token::Token;
+use crate::model::token::database::DatabaseZero;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::quorum::{
     Applied, Archive, ClientId, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
@@ -293,7 +294,7 @@ impl Harness {
             1 => OpKind::Write(Draft::new(key, value, None)),
             _ => OpKind::Await(version(source, self.now.wall)),
         };
-        let token = Slot::for_key(key).first();
+        let token = DatabaseZero::Sharded.slot(key).first();
         self.coordinator.begin(self.now, ClientId(0), token, key, level, kind);
         self.started_count += 1;
     }

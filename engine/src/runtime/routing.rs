@@ -13,6 +13,7 @@ use gridkv_core::pubsub::router::{Backlog, Router};
 use super::mailbox::{Call, CallTarget, Message};
 use super::plugin::{Driver, DriverEvent};
 use super::state::CoreState;
+use crate::config::Config;
 
 /// Pub/sub state shared by the routers of a node.
 pub(crate) struct PubSub {
@@ -22,10 +23,11 @@ pub(crate) struct PubSub {
 }
 
 impl PubSub {
-    pub(crate) fn new(core_count: usize, is_replicated: bool) -> Self {
+    pub(crate) fn new(core_count: usize, config: &Config) -> Self {
+        let is_replicated = config.cluster.address.is_some();
         let directory = if is_replicated { Directory::for_cluster() } else { Directory::default() };
         let backlogs = (0..core_count).map(|_| Arc::default()).collect();
-        Self { directory: Arc::new(directory), backlogs }
+        Self { directory: Arc::new(directory.with_database_zero(config.database_zero)), backlogs }
     }
 }
 

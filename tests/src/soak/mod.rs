@@ -42,7 +42,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_cluster::model::token::SLOT_COUNT;
 use rustix::process::Signal;
 
@@ -382,7 +382,7 @@ fn use_all_slots(monitor: &Monitor, client: &mut FailoverClient) -> Result<(), S
     let (mut keys, mut number) = (BTreeMap::new(), 0);
     while keys.len() < usize::from(SLOT_COUNT) {
         let key = format!("shared:slot:{number}");
-        keys.insert(Slot::for_key(key.as_bytes()), key);
+        keys.insert(ClientSlot::for_key(key.as_bytes()).number(), key);
         number += 1;
     }
     for keys in Vec::from_iter(keys.values()).chunks(64) {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, integer, items, ok, scan_with, text};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -110,7 +110,7 @@ fn every_node_reports_the_actual_slot_placement() {
     let ports: Vec<Vec<u16>> = clients.iter_mut().map(core_ports).collect();
     // Exactly the listed nodes hold the keys.
     for number in 0..300 {
-        let slot = Slot::for_key(format!("key:{number}").as_bytes()).number();
+        let slot = ClientSlot::for_key(format!("key:{number}").as_bytes()).number();
         let named: BTreeSet<u16> = placed[&slot].iter().map(|(_, port)| *port).collect();
         for (ports, client) in ports.iter().zip(&mut clients) {
             let count = client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
@@ -320,7 +320,10 @@ fn clusterscan_shows_each_key_once() {
     };
     assert_eq!(scan("COUNT 7"), keys);
     assert_eq!(scan("MATCH {01}*"), keys[20..40]);
-    assert_eq!(scan(&format!("SLOT {} COUNT 3", Slot::for_key(b"02").number())), keys[40..60]);
+    assert_eq!(
+        scan(&format!("SLOT {} COUNT 3", ClientSlot::for_key(b"02").number())),
+        keys[40..60]
+    );
     assert_eq!(clients[0].cmd_error("CLUSTERSCAN 12"), "ERR Invalid cursor");
     assert_eq!(clients[0].cmd_error("SCAN 0 SLOT 1"), "ERR syntax error");
 }

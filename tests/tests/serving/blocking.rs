@@ -3,7 +3,7 @@
 use gridkv_tests::checks::wait_for_blocked;
 use gridkv_tests::client::{Client, encode_line, error_text};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::node::{Node, SHAPES, with};
 
 /// Sends each request on its own connection, once the previous one has blocked.
 fn block<const N: usize>(node: &Node, requests: [&str; N]) -> [Client; N] {
@@ -113,6 +113,30 @@ fn group_reader_notices_an_expired_stream() {
             wait_for_blocked(&mut writer, 1);
             writer.cmd("PEXPIRE s 300");
             assert!(error_text(&reader.reply()).starts_with("NOGROUP"));
+        }
+    }
+}
+
+#[test]
+fn writes_wake_waiters_in_every_placement() {
+    let requests = [
+        ("BRPOP KEY 0", "LPUSH KEY job", "KEY job"),
+        ("BZPOPMIN KEY 0", "ZADD KEY 1 job", "KEY job 1"),
+        ("XREAD BLOCK 0 STREAMS KEY $", "XADD KEY 1-1 a job", "KEY 1-1 a job"),
+    ];
+    for placement in ["sharded", "single"] {
+        let data = tempfile::tempdir().unwrap();
+        let node = Node::open(with(on_disk(SHAPES[1], data.path()), "database_0", placement));
+        let (mut waiter, mut writer) = (node.connect(), node.connect());
+        for (database, key) in [(0, "jobs"), (0, "{tag}jobs"), (1, "jobs"), (15, "{tag}jobs")] {
+            waiter.cmd_ok(&format!("SELECT {database}"));
+            writer.cmd_ok(&format!("SELECT {database}"));
+            for (wait, write, reply) in requests {
+                waiter.send_raw(&encode_line(&wait.replace("KEY", key)));
+                wait_for_blocked(&mut writer, 1);
+                writer.cmd(&write.replace("KEY", key));
+                assert_eq!(waiter.reply_text(), reply.replace("KEY", key));
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, integer, items, text};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -15,7 +15,7 @@ use gridkv_tests::wait_for;
 type Slots = BTreeMap<u16, BTreeSet<String>>;
 
 fn slot_of(key: &str) -> u16 {
-    Slot::for_key(key.as_bytes()).number()
+    ClientSlot::for_key(key.as_bytes()).number()
 }
 
 fn key_slot(client: &mut Client, key: &str) -> Value {

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 
 use super::address::Address;
 use crate::workload::{Generator, RequestSpec};
@@ -53,7 +53,7 @@ impl Lanes {
         let lane = if self.slot_owners.is_empty() {
             0
         } else {
-            self.slot_owners[usize::from(Slot::for_key(generator.key(spec)).number())]
+            self.slot_owners[usize::from(ClientSlot::for_key(generator.key(spec)).number())]
         };
         self.lanes[usize::from(lane)].queued.push_back((spec, intended_at));
         self.queued_count += 1;

@@ -12,7 +12,7 @@
 //! - No name that a client supplies [is reserved](is_reserved). A key therefore has one name in one
 //!   database, and [`name_of`] leaves a name unchanged.
 
-use super::{Slot, hidden};
+use super::{Slot, hash_tag, hidden};
 
 const PREFIX_BYTES: usize = 12;
 
@@ -61,6 +61,24 @@ impl DatabaseZero {
             Self::Sharded => random[0] |= 0x80,
         }
         random
+    }
+
+    /// Returns the slot in which a key is stored under this placement. `key` includes the prefix of
+    /// its database.
+    #[must_use]
+    #[inline]
+    pub fn slot(self, key: &[u8]) -> Slot {
+        Slot::for_tag(self.hash_tag(key))
+    }
+
+    #[inline(always)]
+    pub(super) fn hash_tag(self, key: &[u8]) -> &[u8] {
+        if self.has_implicit_tag(key) { Self::TAG } else { hash_tag(key) }
+    }
+
+    #[inline(always)]
+    pub(super) fn has_implicit_tag(self, key: &[u8]) -> bool {
+        self == Self::Single && (!is_reserved(key) || key == NAMELESS_KEY)
     }
 
     /// Returns the value of the option `database_0`.
@@ -135,7 +153,7 @@ impl Database {
     /// Returns the slot of all keys, or `None` for database 0.
     #[must_use]
     pub fn slot(self) -> Option<Slot> {
-        (self != Self::ZERO).then(|| Slot::for_key(self.prefix()))
+        (self != Self::ZERO).then(|| Slot::for_tag(hash_tag(self.prefix())))
     }
 }
 
@@ -213,7 +231,7 @@ mod tests {
         assert_eq!(label(b"a\n\xff"), r#""a\n\xff""#);
         assert_eq!(label(&Database(12).key(b"jobs")), r#""jobs" in database 12"#);
         assert_eq!(label(&Database(1).key(hidden::PREFIX)), r#""(internal)" in database 1"#);
-        for key in [NAMELESS_KEY, &hidden::key(Slot::for_key(b"k"), b"page")] {
+        for key in [NAMELESS_KEY, &hidden::key(DatabaseZero::Sharded.slot(b"k"), b"page")] {
             assert_eq!(label(key), r#""(internal)""#);
         }
     }
@@ -223,7 +241,7 @@ mod tests {
         for database in Database::numbered() {
             let key = database.key(b"{tag}name");
             assert_eq!((Database::of(&key), name_of(&key)), (database, &b"{tag}name"[..]));
-            assert_eq!(Some(Slot::for_key(&key)), database.slot());
+            assert_eq!(Some(DatabaseZero::Sharded.slot(&key)), database.slot());
             assert!(!hidden::is_hidden(&key) && !Database::ZERO.contains(&key));
             assert_eq!(Database::numbered().filter(|it| it.slot() == database.slot()).count(), 1);
         }

@@ -12,7 +12,7 @@
 //! record: `r` is the saved reply of an exactly-once request, `p` a page of a collection, `o` the
 //! *owner* record that leads from pages to their collection, and `t` a *lane* of two-phase commit.
 
-use super::{SLOT_BITS, Slot, crc16};
+use super::{SLOT_BITS, Slot, crc16, hash_tag};
 use crate::model::mutation::ValueType;
 
 /// The prefix of all hidden keys. It is not valid UTF-8.
@@ -56,6 +56,12 @@ pub fn is_hidden(key: &[u8]) -> bool {
     key.first_chunk() == Some(PREFIX)
 }
 
+/// Returns the slot of a hidden key, or `None` for any other key.
+#[must_use]
+pub fn slot_of(key: &[u8]) -> Option<Slot> {
+    is_hidden(key).then(|| Slot::for_tag(hash_tag(key)))
+}
+
 /// Returns the key of the hidden record `name` in `slot`.
 #[must_use]
 pub fn key(slot: Slot, name: &[u8]) -> Vec<u8> {
@@ -96,7 +102,7 @@ mod tests {
         for slot in Slot::all() {
             let key = key(slot, b"{name}");
             assert!(is_hidden(&key) && !is_hidden(&key[1..]) && !is_hidden(&key[..7]));
-            assert_eq!(Slot::for_key(&key), slot);
+            assert_eq!(slot_of(&key), Some(slot));
         }
     }
 }

@@ -38,7 +38,31 @@ const HASH_BITS: u32 = 64 - SLOT_BITS;
 /// Size of XXH3's default secret. XXH3 requires at least 136 bytes.
 const SECRET_BYTES: usize = 192;
 
-/// One of [`SLOT_COUNT`] slots, the unit of all range-based decisions and counts.
+/// The slot that a Redis Cluster client computes from the name of a key.
+///
+/// The key is stored in the [`Slot`] of the same number only if it belongs to a sharded database 0,
+/// so there is no conversion between the two types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientSlot(u16);
+
+impl ClientSlot {
+    /// Returns the slot of a name. If the name has a hash tag, a non-empty substring between the
+    /// first `{` and the next `}`, only the tag is hashed (Redis Cluster specification, "Hash tags").
+    #[must_use]
+    #[inline]
+    pub fn for_key(name: &[u8]) -> Self {
+        Self(Slot::for_tag(hash_tag(name)).0)
+    }
+
+    /// Returns the slot number, which is below [`SLOT_COUNT`].
+    #[must_use]
+    pub const fn number(self) -> u16 {
+        self.0
+    }
+}
+
+/// One of the [`SLOT_COUNT`] slots in which keys are stored, the unit of all range-based decisions
+/// and counts. [`TokenKey::slot`] and [`DatabaseZero::slot`] compute it. See also [`ClientSlot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u16);
 
@@ -47,15 +71,6 @@ impl Slot {
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
         if number < SLOT_COUNT { Some(Self(number)) } else { None }
-    }
-
-    /// Returns the slot of a key. If the key has a hash tag, a non-empty substring between the
-    /// first `{` and the next `}`, only the tag is hashed (Redis Cluster specification, "Hash
-    /// tags"). This is the slot that clients compute. [`TokenKey::slot`] is where the key is stored.
-    #[must_use]
-    #[inline]
-    pub fn for_key(key: &[u8]) -> Self {
-        Self::for_tag(hash_tag(key))
     }
 
     #[inline]
@@ -214,31 +229,25 @@ impl TokenKey {
         self.is_tagged(database.prefix()).then(|| self.slot(database.prefix()))
     }
 
-    #[inline(always)]
-    fn has_implicit_tag(&self, key: &[u8]) -> bool {
-        self.database_zero() == DatabaseZero::Single
-            && (!database::is_reserved(key) || key == database::NAMELESS_KEY)
-    }
-
     /// Returns the bytes that determine the slot of a stored key.
     #[must_use]
     #[inline]
     pub fn hash_tag<'k>(&self, key: &'k [u8]) -> &'k [u8] {
-        if self.has_implicit_tag(key) { DatabaseZero::TAG } else { hash_tag(key) }
+        self.database_zero().hash_tag(key)
     }
 
     /// Returns true if a stored key has a hash tag, of its own or of its database.
     #[must_use]
     #[inline]
     pub fn is_tagged(&self, key: &[u8]) -> bool {
-        self.has_implicit_tag(key) || hash_tag(key).len() < key.len()
+        self.database_zero().has_implicit_tag(key) || hash_tag(key).len() < key.len()
     }
 
     /// Returns the slot of a stored key.
     #[must_use]
     #[inline]
     pub fn slot(&self, key: &[u8]) -> Slot {
-        Slot::for_tag(self.hash_tag(key))
+        self.database_zero().slot(key)
     }
 
     /// Returns the token of a database key.
@@ -308,13 +317,19 @@ mod tests {
             (b"foo{hash_tag}", 2_515),
             (b"bar{hash_tag}", 2_515),
         ] {
-            assert_eq!(Slot::for_key(key).number(), slot, "{}", String::from_utf8_lossy(key));
+            assert_eq!(ClientSlot::for_key(key).number(), slot, "{}", String::from_utf8_lossy(key));
         }
-        assert_eq!(Slot::for_key(b"{user1000}.following"), Slot::for_key(b"{user1000}.followers"));
-        assert_eq!(Slot::for_key(b"foo{}{bar}"), Slot(crc16::crc16(b"foo{}{bar}") & 0x3fff));
-        assert_eq!(Slot::for_key(b"foo{{bar}}zap"), Slot::for_key(b"{bar"));
-        assert_eq!(Slot::for_key(b"foo{bar}{zap}"), Slot::for_key(b"bar"));
-        assert_eq!(Slot::for_key(b"{open"), Slot(crc16::crc16(b"{open") & 0x3fff));
+        assert_eq!(
+            ClientSlot::for_key(b"{user1000}.following"),
+            ClientSlot::for_key(b"{user1000}.followers")
+        );
+        assert_eq!(
+            ClientSlot::for_key(b"foo{}{bar}"),
+            ClientSlot(crc16::crc16(b"foo{}{bar}") & 0x3fff)
+        );
+        assert_eq!(ClientSlot::for_key(b"foo{{bar}}zap"), ClientSlot::for_key(b"{bar"));
+        assert_eq!(ClientSlot::for_key(b"foo{bar}{zap}"), ClientSlot::for_key(b"bar"));
+        assert_eq!(ClientSlot::for_key(b"{open"), ClientSlot(crc16::crc16(b"{open") & 0x3fff));
     }
 
     #[test]
@@ -323,7 +338,7 @@ mod tests {
         for number in 0..1_000_u32 {
             let name = format!("user:{{{}}}:{number}", number % 7);
             let token = key.token(name.as_bytes());
-            assert_eq!(token.slot(), Slot::for_key(name.as_bytes()));
+            assert_eq!(token.slot().number(), ClientSlot::for_key(name.as_bytes()).number());
             assert!((token.slot().first()..=token.slot().last()).contains(&token));
         }
     }

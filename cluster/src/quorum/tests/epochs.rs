@@ -2,7 +2,7 @@
 
 use super::script::{Script, found, record};
 use super::*;
-use crate::model::token::Slot;
+use crate::model::token::database::DatabaseZero;
 use crate::topology::Change;
 use crate::topology::tests::{member, topology};
 
@@ -11,7 +11,7 @@ fn joined() -> (Topology, Vec<u8>) {
     let after = topology(4, 3);
     let placement = Placement::new(&after);
     let moves = |key: &Vec<u8>| {
-        let replicas = placement.replicas(Slot::for_key(key).first());
+        let replicas = placement.replicas(DatabaseZero::Sharded.slot(key).first());
         replicas.contains(&NodeId(4)) && !replicas.contains(&NodeId(2))
     };
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(moves).unwrap();

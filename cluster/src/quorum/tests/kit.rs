@@ -10,7 +10,7 @@ use super::*;
 use crate::model::hlc::HybridClock;
 use crate::model::mutation::{self, Mutation};
 use crate::model::time::{Instant, Now};
-use crate::model::token::Slot;
+use crate::model::token::database::DatabaseZero;
 use crate::model::{Timestamp, Version};
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
@@ -153,7 +153,14 @@ impl Cluster {
         let at = NodeId(at);
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
-        let op = coordinator.begin(now, self.client, Slot::for_key(key).first(), key, level, kind);
+        let op = coordinator.begin(
+            now,
+            self.client,
+            DatabaseZero::Sharded.slot(key).first(),
+            key,
+            level,
+            kind,
+        );
         self.drain(at);
         (at, op)
     }

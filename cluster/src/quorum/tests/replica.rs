@@ -7,7 +7,7 @@ use super::script::found;
 use super::*;
 use crate::model::hlc::HybridClock;
 use crate::model::mutation::Mutation;
-use crate::model::token::Slot;
+use crate::model::token::database::DatabaseZero;
 use crate::model::{Timestamp, Version};
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
@@ -44,7 +44,7 @@ impl Fixture {
             slot_status: &|_| self.status,
             ..replica_context(&self.view, self.replica_state, WALL)
         };
-        let token = Slot::for_key(mutation.key).first();
+        let token = DatabaseZero::Sharded.slot(mutation.key).first();
         serve(&mut self.store, &mut self.clock, &context, request, token, mutation)
     }
 
@@ -115,7 +115,7 @@ fn write_losing_to_future_record_is_refused() {
     let hour = Duration::from_secs(3_600);
     let timestamp = Timestamp::from_wall(WALL + hour);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
-    let token = Slot::for_key(ahead.key).first();
+    let token = DatabaseZero::Sharded.slot(ahead.key).first();
     assert!(matches!(one.store.apply(token, &ahead), Ok(Applied::Won { .. })));
     let by = ReplyKind::Preempted { by: ahead.version };
     assert_eq!(one.reply_and_hold(Write, &put(b"a", 5)), (by, Hold::Nothing));
@@ -189,7 +189,7 @@ fn replica_serves_only_its_slots_and_epoch() {
 fn replica_rejects_keys_it_does_not_own() {
     let mut node = Fixture::in_cluster_of(4);
     let epoch = node.view.epoch();
-    let is_foreign = |it: &Vec<u8>| !node.view.is_replica(Slot::for_key(it).first());
+    let is_foreign = |it: &Vec<u8>| !node.view.is_replica(DatabaseZero::Sharded.slot(it).first());
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(is_foreign).unwrap();
     for replica_state in [ReplicaState::Serving, ReplicaState::Recovering] {
         node.replica_state = replica_state;

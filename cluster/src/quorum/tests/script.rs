@@ -7,7 +7,7 @@ use super::*;
 use crate::model::hlc::HybridClock;
 use crate::model::mutation::{self, Mutation};
 use crate::model::time::{Instant, Now};
-use crate::model::token::Slot;
+use crate::model::token::database::DatabaseZero;
 use crate::model::{Timestamp, Version};
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
@@ -115,7 +115,7 @@ impl Script {
         let op = self.coordinator.begin(
             self.now(),
             ClientId(0),
-            Slot::for_key(key).first(),
+            DatabaseZero::Sharded.slot(key).first(),
             key,
             level,
             kind,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use gridkv_cluster::model::token::database::name_of;
-use gridkv_cluster::{Slot, Token};
+use gridkv_cluster::{ClientSlot, Slot, Token};
 
 use crate::exec::{integer, is_keyword, text};
 use crate::glob;
@@ -276,7 +276,7 @@ static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let (mut remaining, mut number) = (tags.len(), 0_u32);
     while remaining > 0 {
         number += 1;
-        let slot = Slot::for_key(itoa::Buffer::new().format(number).as_bytes());
+        let slot = ClientSlot::for_key(itoa::Buffer::new().format(number).as_bytes());
         let tag = &mut tags[usize::from(slot.number())];
         if *tag == 0 {
             remaining -= 1;
@@ -296,7 +296,9 @@ fn parse_type(arg: &[u8]) -> Result<&'static str, Failure> {
 /// Returns the first token after a CLUSTERSCAN cursor.
 fn parse_cluster_cursor(cursor: &[u8]) -> Option<Token> {
     let (_, position) = std::str::from_utf8(cursor).ok()?.strip_prefix("0-{")?.split_once("}-")?;
-    Some(position.parse::<Cursor>().ok()?.token()?.max(Slot::for_key(cursor).first()))
+    // The tag was chosen so that clients route the cursor to the slot in which the scan continues.
+    let slot = Slot::new(ClientSlot::for_key(cursor).number())?;
+    Some(position.parse::<Cursor>().ok()?.token()?.max(slot.first()))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
-use gridkv_cluster::{NodeId, Slot};
+use gridkv_cluster::{DatabaseZero, NodeId, Slot};
 use smallvec::SmallVec;
 
 use super::waiters::{Interest, Ticket, Waiter, Waiters};
@@ -134,6 +134,8 @@ impl KeyFilter {
 
 #[derive(Debug, Default)]
 struct Table {
+    /// Determines the slots of awaited keys.
+    database_zero: DatabaseZero,
     /// Indexed by topic kind.
     topics: [BTreeMap<Vec<u8>, Audience>; KIND_COUNT],
     peers: BTreeMap<NodeId, PeerInterest>,
@@ -165,7 +167,7 @@ impl Table {
         }
         if topic.kind == TopicKind::Key && topics.len() != old_len {
             self.filter_changes
-                .push((Slot::for_key(&topic.name), topics.len().cmp(&old_len) as i32));
+                .push((self.database_zero.slot(&topic.name), topics.len().cmp(&old_len) as i32));
         }
         was_subscribed != is_subscribed
     }
@@ -222,6 +224,13 @@ impl Directory {
     /// [`Announcer`](super::announcer::Announcer).
     pub fn for_cluster() -> Self {
         Self { is_clustered: true, ..Self::default() }
+    }
+
+    /// Sets the placement of database 0, which is sharded by default. The directory must be empty.
+    #[must_use]
+    pub fn with_database_zero(self, database_zero: DatabaseZero) -> Self {
+        assert_eq!(self.version(), 0, "the slots of awaited keys cannot change");
+        Self { table: RwLock::new(Table { database_zero, ..Table::default() }), ..self }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Table> {

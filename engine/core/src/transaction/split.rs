@@ -491,7 +491,7 @@ fn elements(array: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_cluster::Slot;
+    use gridkv_cluster::ClientSlot;
 
     use super::*;
     use crate::commands::table::lookup;
@@ -552,7 +552,8 @@ mod tests {
     #[test]
     fn colliding_keys_stay_in_order() {
         let twin = |key: &[u8]| {
-            let is_twin = |it: &String| Slot::for_key(it.as_bytes()) == Slot::for_key(key);
+            let is_twin =
+                |it: &String| ClientSlot::for_key(it.as_bytes()) == ClientSlot::for_key(key);
             (0..).map(|it| format!("q{it}")).find(is_twin).unwrap()
         };
         let (a, b) = (twin(b"a"), twin(b"b"));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::Slot;
 use gridkv_cluster::model::token::database::{Database, is_reserved, name_of};
-use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden;
 use gridkv_core::glob;
 
 /// A subset of the keys of a snapshot.
@@ -26,8 +26,8 @@ impl KeyFilter<'_> {
     /// Returns true if the record with this stored key may be needed. The key of a page does not
     /// name its collection, so all pages in `slots` are included.
     pub(super) fn includes(&self, slots: &BTreeSet<Slot>, key: &[u8]) -> bool {
-        if is_hidden(key) {
-            return slots.contains(&Slot::for_key(key));
+        if let Some(slot) = hidden::slot_of(key) {
+            return slots.contains(&slot);
         }
         let name = name_of(key);
         self.databases.contains(&Database::of(key))

@@ -171,7 +171,7 @@ impl CoreThreads {
             background: resources.background,
             cluster,
             change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count)),
-            pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
+            pubsub: PubSub::new(core_count, &config),
             token_keys: TokenKeys::new(token_key(&config, token_secret, data.as_deref())),
             ports,
             layout,

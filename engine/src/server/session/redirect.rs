@@ -9,9 +9,9 @@
 //!   However, once the connection was redirected for the slot, its transactions are too, because a
 //!   pipelined transaction must not overtake the redirected request.
 
+use gridkv_cluster::Token;
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
-use gridkv_cluster::{Slot, Token};
 use gridkv_core::exec::{Command, Flag};
 use gridkv_core::resp::failure::Failure;
 
@@ -52,18 +52,20 @@ impl Client {
         command: &Command,
         arguments: &[&[u8]],
     ) -> Option<Failure> {
-        if node.token_keys.current().database_zero() == DatabaseZero::Single {
+        let token_key = node.token_keys.current();
+        // With this placement, the slot that the client computes is not where the key is stored.
+        if token_key.database_zero() == DatabaseZero::Single {
             return None;
         }
         let keys = command.key_args(arguments);
-        let slot = Slot::for_key(keys.first().filter(|key| Database::ZERO.contains(key))?);
+        let slot = token_key.slot(keys.first().filter(|key| Database::ZERO.contains(key))?);
         let port = self.core_port.as_ref().filter(|port| !port.serves(slot.first()))?;
         let is_transactional =
             self.multi.is_some() || command.has(Flag::Watches) || !self.watches.is_empty();
         let was_redirected = self.moved_slots.as_ref().is_some_and(|it| it.contains(slot.first()));
         if (is_transactional && !was_redirected)
             || matches!(self.reply_mode, ReplyMode::Off | ReplyMode::Skip)
-            || keys[1..].iter().any(|key| Slot::for_key(key) != slot)
+            || keys[1..].iter().any(|key| token_key.slot(key) != slot)
         {
             return None;
         }

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 use gridkv_cluster::model::token::hidden;
-use gridkv_cluster::{Slot, Timestamp};
+use gridkv_cluster::{DatabaseZero, Slot, Timestamp};
 
 use super::*;
 use crate::backend::LossPolicy;
@@ -229,7 +229,7 @@ impl Simulation {
     fn random_key(&mut self) -> Vec<u8> {
         let number = self.rng.u32(..self.key_count);
         let key = format!("key-{number}").into_bytes();
-        if number % 5 == 4 { hidden::key(Slot::for_key(&key), &key) } else { key }
+        if number % 5 == 4 { hidden::key(DatabaseZero::Sharded.slot(&key), &key) } else { key }
     }
 
     fn step(&mut self) {

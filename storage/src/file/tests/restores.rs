@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::DatabaseZero;
 
 use super::*;
 use crate::disk::SyncMethod;
@@ -39,7 +39,7 @@ fn slot_restore_merges_only_selected_slots() {
     let make = |name: &str, shard_count| create_directory(&root.path().join(name), shard_count);
     let keys = (0..=u8::MAX).map(|byte| [byte]);
     let low: Vec<[u8; 1]> =
-        keys.filter(|key| Slot::for_key(key).number() < 8_192).take(3).collect();
+        keys.filter(|key| DatabaseZero::Sharded.slot(key).number() < 8_192).take(3).collect();
     let [deleted, kept, foreign] = &low[..] else { panic!("half of all keys are low") };
     let from = [make("late", 1), make("current", 2)];
     for directory in &from {
@@ -51,8 +51,9 @@ fn slot_restore_merges_only_selected_slots() {
         }
         shard.close();
     }
-    let slots = &BTreeSet::from([Slot::for_key(deleted), Slot::for_key(kept)]);
-    assert!(!slots.contains(&Slot::for_key(foreign)));
+    let slots =
+        &BTreeSet::from([DatabaseZero::Sharded.slot(deleted), DatabaseZero::Sharded.slot(kept)]);
+    assert!(!slots.contains(&DatabaseZero::Sharded.slot(foreign)));
     let sources =
         from.each_ref().map(|snapshot| SlotSource { snapshot, slots, is_standalone: false });
     let fetch = |_, shard| if shard == 0 { Ok(()) } else { Err("not wanted".to_owned()) };

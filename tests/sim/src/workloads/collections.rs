@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::error::Error;
 use gridkv_core::root::Kind;
 use gridkv_core::shard::View;
@@ -22,7 +22,8 @@ pub(crate) const TAG: u64 = u64::MAX;
 
 pub(crate) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut keys = (0..u32::MAX).map(|number| format!("tree-{number}").into_bytes());
-    keys.find(|key| Slot::for_key(key) == Slot::for_key(b"bank")).expect("every slot has keys")
+    keys.find(|key| ClientSlot::for_key(key) == ClientSlot::for_key(b"bank"))
+        .expect("every slot has keys")
 });
 
 /// Runs the operation that `seed` selects.

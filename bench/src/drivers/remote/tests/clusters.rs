@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, OnceLock};
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::rdb::Commands;
 
 use super::*;
@@ -73,7 +73,7 @@ impl FakeCluster {
             b"GET" | b"SET" => {}
             _ => return "+OK\r\n".to_owned(),
         }
-        let slot = Slot::for_key(&arguments[1]).number();
+        let slot = ClientSlot::for_key(&arguments[1]).number();
         let owner = usize::from(slot >= self.split_slot);
         let is_migrating = self.is_migrating.load(Ordering::Relaxed) && owner == 0 && slot >= 8192;
         if node == owner && (is_asking || !is_migrating) {

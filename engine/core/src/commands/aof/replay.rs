@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use gridkv_cluster::model::token::SLOT_COUNT;
-use gridkv_cluster::{Slot, TokenKey, WallTime};
+use gridkv_cluster::{ClientSlot, TokenKey, WallTime};
 use gridkv_storage::Storage;
 
 use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
@@ -88,7 +88,7 @@ enum SkippedExpiry {
 type SlotKey = (u16, Vec<u8>);
 
 fn slot_key(key: &[u8]) -> SlotKey {
-    (Slot::for_key(key).number(), key.to_vec())
+    (ClientSlot::for_key(key).number(), key.to_vec())
 }
 
 #[derive(Debug, Default)]
@@ -487,7 +487,8 @@ impl ReplayResult {
         if self.replay.databases.contains_key(&database) {
             database = *self.destinations.get(&database)?;
         }
-        let is_flushed = self.replay.is_slot_flushed[usize::from(Slot::for_key(&key).number())];
+        let is_flushed =
+            self.replay.is_slot_flushed[usize::from(ClientSlot::for_key(&key).number())];
         (!is_flushed).then_some(RecoveredKey { database, key, value: Ok(value), expires_at })
     }
 

@@ -1,4 +1,4 @@
-use gridkv_cluster::{ShardRange, Slot, WallTime};
+use gridkv_cluster::{ClientSlot, ShardRange, WallTime};
 use gridkv_storage::{MemoryStorage, Options};
 use proptest::prelude::*;
 
@@ -179,7 +179,7 @@ fn inexact_value_taints_what_depends_on_it() {
 
 #[test]
 fn keys_are_followed_across_databases() {
-    let slot = Slot::for_key(b"a").number();
+    let slot = ClientSlot::for_key(b"a").number();
     check_with_dump(
         &[entry(0, "a"), entry(1, "b")],
         &[

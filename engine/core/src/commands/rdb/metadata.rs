@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 use std::ops::RangeInclusive;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 
 use super::{Decoder, invalid, restore_libraries};
 use crate::exec::{is_keyword, parse_number, text};
@@ -97,7 +97,7 @@ impl SlotImports {
     /// Returns true if `key` is in one of the slots. Linear in the number of ranges.
     pub fn hides(&self, key: &[u8]) -> bool {
         !self.ranges.is_empty() && {
-            let slot = Slot::for_key(key).number();
+            let slot = ClientSlot::for_key(key).number();
             self.ranges.iter().any(|(_, slots)| slots.contains(&slot))
         }
     }

@@ -13,7 +13,7 @@ use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{NodeId, Slot, Token};
+use gridkv_cluster::{ClientSlot, NodeId, Slot, Token};
 use gridkv_core::error::Error;
 use gridkv_core::exec::{integer, is_keyword};
 use gridkv_core::resp::Reply;
@@ -216,7 +216,7 @@ pub(crate) fn ignore_routing_hint(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLUSTER KEYSLOT key`
 pub(crate) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(i64::from(Slot::for_key(call.arguments[2]).number()));
+    call.reply.integer(i64::from(ClientSlot::for_key(call.arguments[2]).number()));
     Ok(())
 }
 

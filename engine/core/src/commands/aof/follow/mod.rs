@@ -22,7 +22,7 @@ mod tests;
 mod tracker;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_cluster::{Slot, WallTime};
+use gridkv_cluster::{ClientSlot, WallTime};
 
 pub use self::tracker::{Key, Tracker};
 use super::canonical::{Args, canonicalize, keeps_expiry, option_positions, remove_conditions};
@@ -125,8 +125,8 @@ enum Effect {
 
 impl Write {
     /// Returns true if the slots of all changed keys satisfy `is_owned`.
-    pub fn is_within(&self, is_owned: impl Fn(Slot) -> bool) -> bool {
-        self.outputs.iter().all(|key| is_owned(Slot::for_key(&key.name)))
+    pub fn is_within(&self, is_owned: impl Fn(ClientSlot) -> bool) -> bool {
+        self.outputs.iter().all(|key| is_owned(ClientSlot::for_key(&key.name)))
     }
 }
 

@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv::WallTime;
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
 use gridkv_core::resp;
 use gridkv_core::types::hash::{Field, Fields};
@@ -52,10 +52,12 @@ type Result<T = ()> = std::result::Result<T, Incomplete>;
 /// Returns a new name under which to build a collection. It has the slot of `name`, so renaming it
 /// takes constant time, and the same prefix, so ACL rules for prefixes cover it.
 pub(super) fn staging_name(name: &[u8]) -> Vec<u8> {
-    let (prefix, slot) = (&name[..name.len().min(PREFIX_BYTES_MAX)], Slot::for_key(name));
+    let (prefix, slot) = (&name[..name.len().min(PREFIX_BYTES_MAX)], ClientSlot::for_key(name));
     // Unless the prefix has a hash tag, about one candidate in 16,384 fits.
     let candidate = || [prefix, format!("{INFIX}{}", fastrand::u64(..)).as_bytes()].concat();
-    std::iter::repeat_with(candidate).find(|it| Slot::for_key(it) == slot).expect("it is endless")
+    std::iter::repeat_with(candidate)
+        .find(|it| ClientSlot::for_key(it) == slot)
+        .expect("it is endless")
 }
 
 /// Returns true if `name` has the form of a [`staging_name`].
@@ -222,7 +224,11 @@ mod tests {
         let late_tag = format!("{}{{tag}}", "x".repeat(PREFIX_BYTES_MAX - 2));
         for name in ["", "jobs1", "{tag}jobs", "a{}b", "a{b", "a}b", "}{", &late_tag] {
             let staged = staging_name(name.as_bytes());
-            assert_eq!(Slot::for_key(&staged), Slot::for_key(name.as_bytes()), "{name}");
+            assert_eq!(
+                ClientSlot::for_key(&staged),
+                ClientSlot::for_key(name.as_bytes()),
+                "{name}"
+            );
             assert!(is_staging_name(&staged) && !is_staging_name(name.as_bytes()), "{name}");
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
 use gridkv_core::commands::rdb::{self, Difference, Libraries};
 use gridkv_core::resp::Value;
@@ -157,7 +157,7 @@ impl Server {
         let unowned = || Value::Error(b"no primary has its slot".to_vec());
         let mut replies = vec![std::array::from_fn(|_| unowned()); keys.len()];
         for (slots, client) in &mut self.shards {
-            let is_own = |key: &[u8]| topology::contains(slots, Slot::for_key(key).number());
+            let is_own = |key: &[u8]| topology::contains(slots, ClientSlot::for_key(key).number());
             let own: Vec<_> = keys.iter().zip(&mut replies).filter(|it| is_own(it.0)).collect();
             let encoded: Vec<_> = own.iter().flat_map(|it| requests(it.0)).collect();
             let received =

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::aof::follow::Key;
 use gridkv_core::resp::Value;
 
@@ -77,7 +77,7 @@ impl<'a> Observer<'a> {
         // A transaction of a cluster is limited to one slot.
         let (shard, mut groups) = (self.shard, BTreeMap::<_, Vec<&Key>>::new());
         for key in chosen {
-            let slot = (!shard.slots.is_empty()).then(|| Slot::for_key(&key.name).number());
+            let slot = (!shard.slots.is_empty()).then(|| ClientSlot::for_key(&key.name).number());
             groups.entry((key.database, slot)).or_default().push(key);
         }
         let copies = self.with_connection(|connection, expiry| {
