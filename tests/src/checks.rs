@@ -43,6 +43,28 @@ pub fn check_replies(client: &mut Client, script: &str) {
     }
 }
 
+/// Checks that a script keeps its writes if it returns, even an error, and loses them if it fails.
+pub fn check_script_endings(client: &mut Client) {
+    let endings = [
+        ("return redis.error_reply('WRONG code')", "3"),
+        ("return {err = 'WRONG code'}", "3"),
+        ("return redis.pcall('LPOP', KEYS[1])", "3"),
+        ("return redis.call('LPOP', KEYS[1])", "0"),
+        ("error({err = 'WRONG code'})", "0"),
+    ];
+    let id = client.stream().peer_addr().expect("the client is connected");
+    for (ending, count) in endings {
+        client.cmd_ok("SET tries 0");
+        let script = format!("redis.call('INCR', KEYS[1]) {ending}");
+        let (eval, id) = (["EVAL", &script, "1", "tries"], format!("{id} {ending}"));
+        let once = [&["GRIDKV", "ONCE", &id], &eval[..]].concat();
+        let mut replies = client.exec(&[&eval]).expect("no key is watched");
+        replies.extend([client.call(&eval), client.call(&once), client.call(&once)]);
+        assert!(replies.iter().all(|it| error_text(it).starts_with("WRONG")), "{replies:?}");
+        assert_eq!(client.cmd_text("GET tries"), count, "{ending}");
+    }
+}
+
 /// Checks that one call scans a few keys among many other records, and a small collection in order.
 pub fn check_small_scans(client: &mut Client) {
     for database in [0, 1] {

@@ -3,14 +3,15 @@
 Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is
 shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
 
-Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes.
+Every other case is one of collection_cases.py. With --cluster, only those and the scripts that write run, on three nodes.
 Redis 8.8 is the reference for the cases with commands that only it has.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 With --tiny-cache, the larger collections do not fit into memory, so their commands have to wait for the disk.
 
-Scripts are compared in three ways. The fixed scripts in engine/core/src/commands/scripts/lua/cases.txt run first; --record writes
-Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
-some cases send each command from a script, with either protocol of redis.setresp.
+Scripts are compared in four ways. The fixed scripts in engine/core/src/commands/scripts/lua/cases.txt run first; --record writes
+Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Others
+write and then end in a random way, also on a cluster. Finally, some cases send each command from a script, with either protocol
+of redis.setresp.
 """
 
 import argparse
@@ -66,6 +67,19 @@ WORDS = {
         "return {redis.pcall('INCR', KEYS[1]), ARGV[1], 1.9, true, false}",
     ],
 }
+SCRIPT_WRITES = ["'INCR', KEYS[1]", "'RPUSH', KEYS[2], ARGV[1]", "'LPOP', KEYS[2]", "'HINCRBY', KEYS[3], 'f', 1", "'DEL', KEYS[1], KEYS[3]"]
+# The ways in which a script ends normally, and those in which it fails.
+RETURNS = [
+    *("", "return nil", "return 1", "return false", "return '-text'", "return redis.status_reply('FINE')"),
+    *("return redis.error_reply('MINE own')", "return {err = 'MINE own'}", "return {1, {err = 'MINE own'}}"),
+    *("return redis.pcall('INCRBY', KEYS[1], 'x')", "redis.pcall('INCRBY', KEYS[1], 'x')", "pcall(error, 'caught')"),
+]
+FAILURES = [
+    *("error('text')", "error({err = 'MINE own'})", "error(redis.error_reply('MINE own'))", "assert(false)"),
+    *("redis.call('INCRBY', KEYS[1], 'x')", "redis.call('NOSUCHCOMMAND')", "return undefined", "return {} + 1"),
+]
+# GridKV undoes a script that fails, so the reference runs only what follows this comment.
+UNDONE = "--[[undone]]"
 # Arguments that occasionally replace any other. None of them is an expiry that would pass during a case.
 STRANGE = ["", "x", "0", "-1", "+1", "01", "1.0", "NX", "xx", "GET", "EX", "KEEPTTL", "BIT", str(2**63), str(2**63 - 1)]
 EXPIRY = "EX ttl|PX ttl|EXAT at|PXAT ms"
@@ -340,15 +354,32 @@ def draw_function_case(rng):
     return [["FUNCTION", "FLUSH"], *(draw() for _ in range(30)), *(["GET", key] for key in KEYS)]
 
 
+def draw_ending_case(rng, tag):
+    """Generates scripts that write and then return or fail, alone or in MULTI, and reads their keys after each."""
+    keys = [f"{tag}{name}" for name in ("counter", "list", "hash")]
+    reads = [["GET", keys[0]], ["LRANGE", keys[1], "0", "-1"], ["HGETALL", keys[2]]]
+    case = []
+    for _ in range(rng.randint(1, 6)):
+        writes = " ".join(f"redis.call({rng.choice(SCRIPT_WRITES)})" for _ in range(rng.randint(1, 3)))
+        if rng.random() < 0.3:
+            script = f"{writes} {UNDONE} {rng.choice(FAILURES)}"
+        else:
+            script = f"{writes} {rng.choice(RETURNS)}"
+        request = ["EVAL", script, "3", *keys, rng.choice(WORDS["value"])]
+        case += rng.choice([[request], [request, request], [["MULTI"], request, ["INCR", keys[0]], ["EXEC"]]]) + reads
+    return case
+
+
 def draw_cases(seed, is_cluster):
     """Yields cases with their protocols."""
-    basic, rng = random.Random(seed), random.Random(seed)
+    basic, endings, rng = (random.Random(seed) for _ in range(3))
     protocol = lambda rng: rng.choice("23") + rng.choice(["", "", "2", "3"])
     while True:
         if not is_cluster:
             yield draw_case(basic), protocol(basic)
         if not is_cluster and rng.random() < 0.2:
             yield draw_function_case(rng), rng.choice("23")
+        yield draw_ending_case(endings, TAG if is_cluster else endings.choice(["", TAG])), endings.choice("23")
         yield collection_cases.draw_case(rng, TAG if is_cluster else rng.choice(["", "", TAG])), protocol(rng)
 
 
@@ -365,14 +396,16 @@ def as_script(words, protocol, is_cluster=False):
 class Store:
     """A connection to one of the servers."""
 
-    def __init__(self, server, database, is_cluster=False, clear=("FLUSHALL",)):
+    def __init__(self, server, database, is_cluster=False, clear=("FLUSHALL",), is_reference=True):
         self.client, self.database, self.is_cluster = server.connect(exact=True), str(database), is_cluster
-        self.clear = clear
+        self.clear, self.is_reference = clear, is_reference
 
     def run(self, case, protocol):
         """Runs a case. `protocol` is the connection's RESP version. With a second digit, scripts send the commands
         and use that version."""
         case = [as_script(words, protocol[1], self.is_cluster) for words in case] if protocol[1:] else case
+        if self.is_reference:
+            case = [[word.rpartition(UNDONE)[2] for word in words] if words[0] == "EVAL" else words for words in case]
         # Each blocking command ends a pipeline.
         batches = [[["RESET"], ["HELLO", protocol[0]], self.clear, ["SELECT", self.database]]]
         for words in case:
@@ -404,6 +437,9 @@ def are_same(words, ours, theirs, seconds):
         if words[0].endswith(("TTL", "EXPIRETIME")):
             return all(are_same([words[0][1:]], *pair, seconds) for pair in zip(ours, theirs))
     if words[0] in ("EVAL", "FCALL", "FCALL_RO") and type(ours) is type(theirs) is Error:
+        if any(UNDONE in word for word in words):
+            # The interpreters word their errors differently.
+            return ours.split()[0] == theirs.split()[0]
         # Valkey 9.1 omits the digest of the script.
         return ours.partition(" script: ")[0] == theirs.partition(" script: ")[0]
     if words[0] == "HRANDFIELD" and type(ours) is type(theirs) is bytes:
@@ -529,13 +565,15 @@ def start(cluster, options):
     # Redis ends a trim with ACKED at the border of a node. With one node per stream, that does not affect the result.
     redis = cluster.valkey("--save", "", "--stream-node-max-entries", 0, "--stream-node-max-bytes", 0, binary="redis-server-8")
     clear = dict(clear=DELETE_ALL) if options.tiny_cache else {}
-    return [Store(node, options.database, options.cluster, **clear), Store(valkey, options.database), Store(redis, options.database)]
+    gridkv = Store(node, options.database, options.cluster, is_reference=False, **clear)
+    return [gridkv, Store(valkey, options.database), Store(redis, options.database)]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=float, default=3600)
+    parser.add_argument("--cases", type=int, help="stop after this many cases")
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     parser.add_argument("--record", action="store_true")
     parser.add_argument("--cluster", action="store_true")
@@ -556,8 +594,9 @@ def main():
             compare_diagnostics([gridkv, valkey], options.seed, counts)
         end = time.monotonic() + options.seconds
         cases = draw_cases(options.seed, options.cluster and not options.database)
-        while time.monotonic() < end:
-            case, protocol = next(cases)
+        for case, protocol in itertools.islice(cases, options.cases):
+            if time.monotonic() >= end:
+                break
             servers = [gridkv, redis if collection_cases.needs_redis(case) else valkey]
             if first := find_difference(servers, case, protocol, counts):
                 print(f"first difference: {first!r:.2000}", flush=True)

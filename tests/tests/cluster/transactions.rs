@@ -2,12 +2,13 @@
 //! change in separate steps, and the replies never claim otherwise.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::{check_databases, check_limits_abort};
+use gridkv_tests::checks::{check_databases, check_limits_abort, check_script_endings};
 use gridkv_tests::client::{
     Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
 };
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::{wait_for, wait_for_some};
+use gridkv_tests::server::ServerProcess;
+use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
 const ROUND_COUNT: i64 = 40;
 const CLIENT_COUNT: i64 = 6;
@@ -280,4 +281,14 @@ fn numbered_database_needs_no_hash_tags() {
 fn exceeded_limit_aborts_the_transaction() {
     let mut cluster = Cluster::start_ready(1, &Spec::memory().with("--replicas 1"));
     check_limits_abort(&mut cluster.members[0].connect());
+}
+
+#[test]
+fn script_that_returns_an_error_keeps_writes() {
+    let mut cluster = Cluster::start_ready(2, &Spec::memory().with("--replicas 2"));
+    let standalone = ServerProcess::start(&["--cores", "1"]);
+    for mut client in cluster.connect_all().into_iter().chain([standalone.connect()]) {
+        check_script_endings(&mut client);
+        assert_contains(&client.cmd_text("INFO errorstats"), &["errorstat_WRONGTYPE:count=6"]);
+    }
 }

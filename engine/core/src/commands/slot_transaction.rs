@@ -20,7 +20,7 @@ use super::table::lookup;
 use crate::error::Error;
 use crate::exec::job::Access;
 use crate::exec::requests::{Grouping, Request, run_requests};
-use crate::exec::scope::{PermissionCheck, Reach, TxnScope};
+use crate::exec::scope::{Ending, PermissionCheck, Reach, TxnScope};
 use crate::exec::transaction::{Transaction, Watch};
 use crate::exec::{Flag, KeyCall, Run, text};
 use crate::pubsub::published;
@@ -161,16 +161,13 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         let result = run_requests(&mut scope, requests.iter().copied(), grouping, protocol, out);
         messages = scope.published;
         view.suspend_if_waiting();
-        match (result, grouping, &out[start..]) {
-            (Err(error), Grouping::Multi(_), _) if error != Error::Busy => {
+        match (result.map(|outcome| outcome.ending), grouping) {
+            (Err(error), Grouping::Multi(_)) if error != Error::Busy => {
                 Err(Failure::from(error).for_exec())
             }
-            (Err(error), ..) => Err(error.into()),
-            // A failure undoes the writes of a command such as `MSET` to its earlier keys.
-            (_, Grouping::Merged, [b'-', error @ .., b'\r', b'\n']) => {
-                Err(Failure::Text(text(error)))
-            }
-            _ => Ok(()),
+            (Err(error), _) => Err(error.into()),
+            (Ok(Ending::Failed), _) => Err(decode_failure(&out[start..])),
+            (Ok(Ending::Completed), _) => Ok(()),
         }
     };
     let start = out.len();
@@ -196,6 +193,12 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     }
     published::attach(out, &messages);
     Ok(())
+}
+
+/// Converts the encoded reply of a failed request.
+fn decode_failure(reply: &[u8]) -> Failure {
+    let message = reply.strip_prefix(b"-").and_then(|it| it.strip_suffix(b"\r\n"));
+    Failure::Text(text(message.unwrap_or(reply)))
 }
 
 /// Returns true if there are denials, or lines for a monitor, among `entries`.

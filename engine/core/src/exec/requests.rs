@@ -9,7 +9,7 @@ use gridkv_cluster::Token;
 use super::arguments::Arguments;
 use super::attempt::{Attempt, Detached, Work};
 use super::command::fail_part;
-use super::scope::{TxnScope, run_request};
+use super::scope::{Ending, TxnScope, commit_or_abort, run_request};
 use super::transaction::Watch;
 use super::{Command, Flag};
 use crate::error::Result;
@@ -40,7 +40,15 @@ pub(crate) enum Grouping<'a> {
     Merged,
 }
 
-/// Runs requests and appends their replies to `out`. Returns the offsets between separate replies.
+/// The result of [`run_requests`].
+pub(crate) struct RequestsOutcome {
+    /// The offsets between separate replies.
+    pub(crate) boundaries: Vec<usize>,
+    /// How the `MULTI`, or the last of the merged requests, has ended.
+    pub(crate) ending: Ending,
+}
+
+/// Runs requests and appends their replies to `out`.
 ///
 /// Any error aborts all of them. After [`Error::Busy`](crate::error::Error::Busy), they must run as
 /// a task.
@@ -50,13 +58,14 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     grouping: Grouping<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<Vec<usize>> {
+) -> Result<RequestsOutcome> {
+    let mut ending = Ending::Completed;
     let (count, mut boundaries, mut has_scripts) = (requests.len(), Vec::new(), false);
     if let Grouping::Multi(watches) = grouping {
         for watch in watches {
             if !scope.view.run_paced(|view| watch.is_unchanged(view, view.key(&watch.key)))? {
                 Reply::new(out, protocol).null_array();
-                return Ok(boundaries);
+                return Ok(RequestsOutcome { boundaries, ending });
             }
         }
         out.reserve(16 * count);
@@ -71,7 +80,11 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
                 // The time of the last request is measured by whoever has started the transaction.
                 let is_timed = number < count && !command.has(Flag::Fast);
                 let started_at = is_timed.then(|| scope.budget().clock().monotonic());
-                run_request(command, args.as_ref(), scope, protocol, out)?;
+                if matches!(grouping, Grouping::Merged) {
+                    ending = commit_or_abort(command, args.as_ref(), scope, protocol, out)?;
+                } else {
+                    run_request(command, args.as_ref(), scope, protocol, out)?;
+                }
                 started_at.into_iter().for_each(|at| scope.budget().add_since(at));
             }
         }
@@ -86,7 +99,7 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
         }
         scope.view.charge_since(spent)?;
     }
-    Ok(boundaries)
+    Ok(RequestsOutcome { boundaries, ending })
 }
 
 /// Returns true if no further request may be merged, because its client has to read first, or the

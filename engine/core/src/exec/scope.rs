@@ -44,6 +44,15 @@ pub(crate) enum Reach<'s> {
     Unlocked(&'s dyn Fn(Token) -> bool),
 }
 
+/// How a request has ended. Its reply does not show this, because a script may return an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// It has run to its end.
+    Completed,
+    /// An error has stopped it, and is its reply.
+    Failed,
+}
+
 /// The shard on which a transaction runs, and the state that its requests share.
 pub struct TxnScope<'s> {
     pub(crate) view: &'s mut View,
@@ -93,7 +102,7 @@ impl<'s> TxnScope<'s> {
     /// Writes the error of a request, and records whether it aborts the transaction. Returns
     /// [`Error::Busy`] instead of writing it.
     #[cold]
-    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<(), Error> {
+    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<Ending, Error> {
         match &failure {
             Failure::Store(Error::Busy) => return Err(Error::Busy),
             Failure::Store(error) if error.aborts_transaction() => {
@@ -102,7 +111,7 @@ impl<'s> TxnScope<'s> {
             _ => {}
         }
         reply.error(failure);
-        Ok(())
+        Ok(Ending::Failed)
     }
 
     /// Checks that the request may use a key that is not among its arguments.
@@ -235,6 +244,26 @@ impl<'s> TxnScope<'s> {
     }
 }
 
+/// Like [`run_request`], for a request that is a transaction of its own. It keeps its writes and
+/// messages if and only if it completes, both on a standalone node and at the leader of a slot.
+pub(crate) fn commit_or_abort(
+    command: &'static Command,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<Ending, Error> {
+    if command.is_script() {
+        // A script has its own savepoint, because a failure also undoes it within `MULTI`.
+        return run_request(command, args, scope, protocol, out);
+    }
+    let result = scope.atomically(|scope| match run_request(command, args, scope, protocol, out) {
+        Ok(Ending::Completed) => Ok(Ending::Completed),
+        aborted => Err(aborted),
+    });
+    result.or_else(|aborted| aborted)
+}
+
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
 /// Fails with [`Error::Busy`] if the transaction must be suspended, or if its task was cancelled.
 pub(crate) fn run_request(
@@ -243,7 +272,7 @@ pub(crate) fn run_request(
     scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<(), Error> {
+) -> Result<Ending, Error> {
     let start_len = out.len();
     let refusal = scope.script_denial(command, args).or_else(|| scope.output_error(out));
     if let Some(refusal) = refusal {
@@ -252,7 +281,9 @@ pub(crate) fn run_request(
     match command.run {
         Run::Key(_) => {
             let token = scope.key(args[command.keys.first]).token;
-            run_part(command, scope, token, args, protocol, out)?;
+            if run_part(command, scope, token, args, protocol, out)? == PartOutcome::Failed {
+                return Ok(Ending::Failed);
+            }
         }
         Run::PerKey(op) => return run_per_key(command, op, args, scope, protocol, out),
         Run::MultiKey(run) => {
@@ -276,16 +307,16 @@ pub(crate) fn run_request(
             }
             if let Err(failure) = result {
                 out.truncate(start_len);
-                scope.fail(failure, Reply::new(out, protocol))?;
+                return scope.fail(failure, Reply::new(out, protocol));
             }
         }
         Run::Publish(kind) => match scope.publish(kind, args[1], args[2]) {
             Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),
-            Err(failure) => scope.fail(failure, Reply::new(out, protocol))?,
+            Err(failure) => return scope.fail(failure, Reply::new(out, protocol)),
         },
         _ => unreachable!("the command cannot run in a transaction"),
     }
-    Ok(())
+    Ok(Ending::Completed)
 }
 
 /// Runs the part of a request that concerns one key.
@@ -307,7 +338,7 @@ fn run_part(
     }
     result.or_else(|failure| {
         out.truncate(start_len);
-        scope.fail(failure, Reply::new(out, protocol)).map(|()| PartOutcome::Failed)
+        scope.fail(failure, Reply::new(out, protocol)).map(|_| PartOutcome::Failed)
     })
 }
 
@@ -318,10 +349,10 @@ fn run_per_key(
     scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<(), Error> {
+) -> Result<Ending, Error> {
     if matches!(op, KeyOp::Set) && args.len().is_multiple_of(2) {
         Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
-        return Ok(());
+        return Ok(Ending::Failed);
     }
     let (parts, start_len, mut match_count) = (args[1..].chunks(command.keys.step), out.len(), 0);
     let may_lack_copies = scope.script.is_some() || scope.view.task_link().is_some();
@@ -348,7 +379,7 @@ fn run_per_key(
         match run_part(command, scope, token, part, protocol, out)? {
             PartOutcome::Count(counts) => match_count += i64::from(counts),
             // The error of this key is the reply.
-            PartOutcome::Failed if !matches!(op, KeyOp::Get) => return Ok(()),
+            PartOutcome::Failed if !matches!(op, KeyOp::Get) => return Ok(Ending::Failed),
             _ => {}
         }
         scope.view.charge_since(spent)?;
@@ -358,5 +389,5 @@ fn run_per_key(
         KeyOp::Set => Reply::new(out, protocol).ok(),
         KeyOp::Get => {}
     }
-    Ok(())
+    Ok(Ending::Completed)
 }

@@ -281,7 +281,8 @@ impl Transaction {
         let grouping =
             if self.is_multi { Grouping::Multi(&self.watches) } else { Grouping::Merged };
         let mut out = Vec::new();
-        let boundaries = run_requests(scope, requests, grouping, self.protocol, &mut out)?;
+        let boundaries =
+            run_requests(scope, requests, grouping, self.protocol, &mut out)?.boundaries;
         published::attach(&mut out, &scope.published);
         Ok(Replies { out, boundaries })
     }

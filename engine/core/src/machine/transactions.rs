@@ -20,7 +20,7 @@ use crate::account::ChargeGuard;
 use crate::error::{Error, Outcome};
 use crate::exec::Command;
 use crate::exec::job::{Access, Job};
-use crate::exec::scope::{PermissionCheck, Reach, TxnScope, run_request};
+use crate::exec::scope::{PermissionCheck, Reach, TxnScope, commit_or_abort};
 use crate::exec::transaction::{Replies, Transaction};
 use crate::pubsub::published;
 use crate::reply_to::{PartOutcome, ReplyPosition};
@@ -139,7 +139,7 @@ impl Core {
         let run = |shard: &mut View, token: Option<Token>, reach: Reach<'_>| {
             let scope = &mut TxnScope::new(shard, reach).with_permissions(permissions);
             scope.known_key = keys.first().zip(token).map(|(bytes, token)| Key { bytes, token });
-            run_request(command, args, scope, protocol, out)?;
+            commit_or_abort(command, args, scope, protocol, out)?;
             published::attach(out, &scope.published);
             Ok(())
         };

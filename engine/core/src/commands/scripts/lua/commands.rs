@@ -112,7 +112,8 @@ impl<'a, 's> CommandRunner<'a, 's> {
             self.flags.role.get_or_insert_with(|| command.role());
         }
         let role = self.flags.role.unwrap_or(Role::Producer);
-        Ok(self.scope.with_role(role, |scope| run_request(command, args, scope, protocol, out))?)
+        self.scope.with_role(role, |scope| run_request(command, args, scope, protocol, out))?;
+        Ok(())
     }
 
     /// Runs the commands without keys that need no connection.
