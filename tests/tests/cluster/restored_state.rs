@@ -407,3 +407,34 @@ fn overlapping_live_restores_do_not_interfere() {
     let reads = ["LLEN job:list", "TTL job:list", "HLEN large", "TTL large"];
     assert_eq!(reads.map(|it| flushed.cmd(it)), ["1200", "-1", "1200", "-1"]);
 }
+
+#[test]
+fn configured_password_overrides_a_restored_one() {
+    let check = |mut client: Client| {
+        client.assert_error("GET key", "NOAUTH");
+        assert!(!accepts(&mut client, "old") && accepts(&mut client, "new"));
+        client.assert_error("FLUSHALL", "NOPERM");
+        client.cmd_ok("ACL LOAD");
+        assert!(!accepts(&mut client, "old") && accepts(&mut client, "new"));
+    };
+    for rule in ["nopass", ">old"] {
+        let mut old =
+            Cluster::start_ready(1, &Spec::file().with("--replicas 1 --admin-auth false"));
+        old.members[0].connect().cmd_ok(&format!("ACL SETUSER default -flushall {rule}"));
+        let paths = snapshot_paths(&old.admin(0, &["snapshot", "all", "--cluster"]));
+        let from = ["--from", &paths[0]];
+
+        let (_root, data) = temp_path("restored");
+        run_cli(&["restore", "--from", &paths[0], "--data", utf8(&data)]).assert_success();
+        check(ServerProcess::on_disk(&data, "--cores 1 --password new").connect());
+
+        let (mut new, members) = new_members(1);
+        let planned = plan(&members, "plan", &[&from[..], &["--replicas", "1"]].concat());
+        restore(&new.members[0], &planned, &from).assert_success();
+        new.set_all("--password", "new");
+        new.set_all("--admin-auth", "false");
+        new.start_all();
+        new.wait_until_ready();
+        check(new.members[0].connect());
+    }
+}

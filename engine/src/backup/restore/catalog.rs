@@ -2,11 +2,13 @@
 //!
 //! They are written in the forms that a standalone node reads, and that a member adopts. The member
 //! of a plan also gets the changes that the old cluster had made, with their versions, so that they
-//! override its configuration as they did there.
+//! override its configuration as they did there. The default user is excluded from those, because
+//! the configured password must apply to it.
 
 use std::ffi::OsString;
 
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
+use gridkv_core::commands::acl::DEFAULT_USER;
 use gridkv_core::commands::rdb::dump_libraries;
 use gridkv_storage::directory::{FUNCTIONS, MEMBER_CATALOG, RESTORED_USERS, SnapshotFiles};
 
@@ -52,7 +54,8 @@ pub(super) fn node_files(catalog: &Catalog) -> Vec<NewFile> {
 /// Returns the file with the changes that the old cluster had made.
 pub(super) fn member_file(catalog: &Catalog) -> NewFile {
     let is_change = |it: &&Entry| (it.generation, it.version) != (0, 0);
-    let entries = catalog.all(Kind::User).chain(catalog.all(Kind::Library));
+    let users = catalog.all(Kind::User).filter(|it| it.name != DEFAULT_USER);
+    let entries = users.chain(catalog.all(Kind::Library));
     let mut changes = Catalog::default();
     changes.merge(entries.filter(is_change).cloned().collect());
     (MEMBER_CATALOG.into(), changes.encode_users())

@@ -10,7 +10,7 @@ use gridkv_cluster::catalog::Entry;
 use gridkv_core::commands::acl::{DEFAULT_USER, User};
 use gridkv_core::exec::text;
 
-use super::{Table, Users, edit, read_acl_file, with_default};
+use super::{Table, Users, edit, with_default};
 
 /// The name of a user with its new definition, or `None` to delete it.
 pub(crate) type Change = (String, Option<Arc<User>>);
@@ -144,12 +144,12 @@ impl Users {
 
     /// Reads the ACL file, and returns the changes that leave only its users.
     pub(crate) fn plan_load(&self) -> Result<Vec<Change>, String> {
-        let loaded = read_acl_file(self.files.main()?)?;
+        let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        let loaded = self.files.read_one(self.files.main()?, *password)?;
         let mut changes: BTreeMap<_, _> =
             self.all().iter().map(|it| (it.name.clone(), None)).collect();
         changes.extend(loaded.iter().map(|(name, user)| (name.clone(), Some(Arc::clone(user)))));
         // The file may no longer define the default user.
-        let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         let default = with_default(loaded, *password).remove_entry(DEFAULT_USER);
         self.layers().configured.extend(default);
         Ok(changes.into_iter().collect())

@@ -31,8 +31,8 @@ pub(crate) struct Users {
     users: RwLock<Table>,
     /// Incremented on every change.
     version: AtomicU64,
-    /// The configured password. It applies to the default user unless the ACL file defines that
-    /// user.
+    /// The configured password. It applies to the default user unless the configured ACL file
+    /// defines that user.
     password: Mutex<Option<PasswordDigest>>,
     /// Locked after `password` and before `users`.
     layers: Mutex<Layers>,
@@ -63,9 +63,26 @@ impl AclFiles {
         main.ok_or_else(|| message.to_owned())
     }
 
+    /// Reads one of the files. A configured password replaces those of a restored default user.
+    fn read_one(&self, file: &Path, password: Option<PasswordDigest>) -> Result<Table, String> {
+        let mut users = read_acl_file(file)?;
+        if let Some(default) = users.get_mut(DEFAULT_USER)
+            && password.is_some()
+        {
+            if self.configured.as_deref() == Some(file) {
+                tracing::warn!("the ACL file defines the default user: `password` is ignored");
+            } else {
+                Arc::make_mut(default).set_password(password);
+            }
+        }
+        Ok(users)
+    }
+
     /// Returns all users, and the names of those that come from the restored file.
-    fn read(&self) -> Result<(Table, BTreeSet<String>), String> {
-        let read = |file: Option<&Path>| file.map_or_else(|| Ok(Table::new()), read_acl_file);
+    fn read(&self, password: Option<PasswordDigest>) -> Result<(Table, BTreeSet<String>), String> {
+        let read = |file: Option<&Path>| {
+            file.map_or_else(|| Ok(Table::new()), |it| self.read_one(it, password))
+        };
         let (mut users, own) = (read(self.existing_restored())?, read(self.configured.as_deref())?);
         let restored_names = users.keys().filter(|it| !own.contains_key(*it)).cloned().collect();
         users.extend(own);
@@ -92,7 +109,7 @@ impl Users {
     /// Loads the users from the files, and sets up the default user with `password`.
     pub(crate) fn new(password: &str, files: AclFiles) -> Result<Self, String> {
         let password = configured_digest(password);
-        let (users, restored_names) = files.read()?;
+        let (users, restored_names) = files.read(password)?;
         let users = with_default(users, password);
         Ok(Self {
             layers: Mutex::new(Layers::new(users.clone())),
@@ -201,7 +218,7 @@ impl Users {
         // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         self.files.main()?;
-        self.configure(with_default(self.files.read()?.0, *password));
+        self.configure(with_default(self.files.read(*password)?.0, *password));
         Ok(())
     }
 
@@ -268,8 +285,6 @@ fn read_acl_file(file: &Path) -> Result<Table, String> {
 fn with_default(mut users: Table, password: Option<PasswordDigest>) -> Table {
     if !users.contains_key(DEFAULT_USER) {
         users.insert(DEFAULT_USER.to_owned(), Arc::new(User::default_user(password)));
-    } else if password.is_some() {
-        tracing::warn!("the ACL file defines the default user: `password` is ignored");
     }
     users
 }
