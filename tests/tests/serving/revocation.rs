@@ -1,5 +1,7 @@
 //! Changes of users apply at once to the connections of all cores.
 
+use std::io::{BufRead, BufReader};
+
 use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
 use gridkv_tests::client::{Client, encode_line, flatten, ok};
 use gridkv_tests::data::{temp_path, utf8};
@@ -136,4 +138,25 @@ fn revocation_ends_a_transaction_that_runs_in_parts() {
         [&["ACL", "SETUSER", "default", "-get"], STEP, &["GET", "k"], &["INCR", "k"]];
     let reply = flatten(&admin.try_exec(&requests));
     assert!(reply.starts_with("OK OK NOPERM") && reply.ends_with(" 1"), "{reply}");
+}
+
+#[test]
+fn live_stream_ends_with_its_permission() {
+    let node = start(&["--password", "secret"]);
+    let mut admin = node.connect();
+    admin.cmd_ok("AUTH secret");
+    for revocation in ["DELUSER app", "SETUSER app off", "SETUSER app -info"] {
+        admin.cmd_ok(CREATE);
+        let mut page = Client::connect(node.admin);
+        // The credentials are `app:a`.
+        page.send_raw(b"GET /live HTTP/1.1\r\nAuthorization: Basic YXBwOmE=\r\n\r\n");
+        let lines = BufReader::new(page.stream()).lines().map(Result::unwrap);
+        let mut events = lines.filter(|line| line.starts_with("data:"));
+        assert!(events.next().is_some());
+        admin.cmd(&format!("ACL {revocation}"));
+        // Events list the largest keys, so each later one would have this name.
+        admin.call_ok(&["SET", "confidential", &"v".repeat(100_000)]);
+        assert!(events.all(|event| !event.contains("confidential")), "{revocation}");
+        admin.cmd_ok("FLUSHALL");
+    }
 }

@@ -71,8 +71,13 @@ impl From<SlowEntry> for SlowRequest {
     }
 }
 
-/// Sends events until the page is closed or the node stops.
-pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -> io::Result<()> {
+/// Sends events until the page is closed, the node stops or the client loses its access.
+pub(super) fn stream(
+    out: &mut impl Write,
+    handle: &Handle,
+    history: &History,
+    is_authorized: impl Fn() -> bool,
+) -> io::Result<()> {
     out.write_all(
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nCache-Control: no-store\r\n\
           Connection: close\r\n\r\n",
@@ -83,6 +88,9 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
     loop {
         next = samples.last().map_or(next, Sample::next_number);
         let Ok(event) = block_on(collect_event(handle, samples)) else { return Ok(()) };
+        if !is_authorized() {
+            return Ok(());
+        }
         let json = serde_json::to_string(&event)?;
         out.write_all(format!("data: {json}\n\n").as_bytes())?;
         out.flush()?;

@@ -302,7 +302,9 @@ fn serve_authorized(
         (200, "/live") => {
             // After a 503, the browser reconnects with a delay.
             let overloaded = Response { status: 503, body: String::new() };
-            with_limit(stream_count, STREAM_COUNT_MAX, || live::stream(stream, handle, history))
+            let is_authorized = || authorize(request, handle, client).is_ok();
+            let send_events = || live::stream(stream, handle, history, is_authorized);
+            with_limit(stream_count, STREAM_COUNT_MAX, send_events)
                 .unwrap_or_else(|| respond(stream, PLAIN_TEXT, &overloaded))
         }
         (200, "/") => respond(stream, HTML, &response),
