@@ -218,15 +218,15 @@ blocking_methods! {
     ) -> Result<T, Error>;
     fn transaction[T: Send + 'static, E: From<Error> + Send + 'static](
         key: impl AsRef<[u8]>,
-        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+        work: impl Fn(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E>;
     fn update[T: Send + 'static](
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+        change: impl Fn(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error>;
     fn update_with[T: Send + 'static](
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl Fn(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error>;
     fn run_on_all[T: Send + 'static](
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,

@@ -245,11 +245,11 @@ impl Handle {
     /// Updates the catalog atomically and durably, because writes on other shards depend on it.
     async fn update_catalog<T: Send + 'static>(
         &self,
-        mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
+        change: impl Fn(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let fallback = Arc::clone(&ApiState::of(self.node()).keyspaces.fallback);
         let is_standalone = !self.is_replicated();
-        let mut attempt = move |stored: Option<&[u8]>| {
+        let attempt = move |stored: Option<&[u8]>| {
             let mut catalog = stored.map_or_else(|| fallback_catalog(&fallback), Catalog::parse)?;
             let result = change(&mut catalog)?;
             let text = format!("{}\n{}", catalog.unswept_count, catalog.lines);
@@ -430,7 +430,7 @@ impl Keyspace {
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl Fn(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
         self.handle.update_with([&self.prefix().await?[..], key.as_ref()].concat(), change).await
     }

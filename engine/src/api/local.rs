@@ -151,7 +151,7 @@ impl Local {
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+        work: impl Fn(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         let key = key.as_ref();
         self.handle.await_enqueued().await?;
@@ -170,7 +170,7 @@ impl Local {
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+        change: impl Fn(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
         self.update_with(key, closure::keep_expiry(change)).await
     }
@@ -180,7 +180,7 @@ impl Local {
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl Fn(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
         let update = closure::update(change);
         self.apply(Access::Write, key.as_ref(), update).await.map(Guarded::into_inner)

@@ -140,9 +140,9 @@ impl<K: Codec, V: Codec> Typed<K, V> {
         &self,
         key: &K,
         expiry: Expiry,
-        mut change: impl FnMut(&mut Option<V>) -> T + Send + 'static,
+        change: impl Fn(&mut Option<V>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let mut attempt = move |bytes: Option<&[u8]>| {
+        let attempt = move |bytes: Option<&[u8]>| {
             let mut value = bytes.map(decode).transpose()?;
             let result = change(&mut value);
             let bytes = value.map(|value| encode(&[], &value)).transpose()?;

@@ -103,7 +103,7 @@ pub(crate) fn run<T>(
 /// Returns the work that updates a key with an application closure. If the closure panics, the key
 /// is unchanged.
 pub(crate) fn update<T>(
-    change: impl FnMut(Current<'_>) -> (Update, T),
+    change: impl Fn(Current<'_>) -> (Update, T),
 ) -> impl FnMut(&mut View, &[u8]) -> Result<Guarded<T>, Error> {
     let mut change = Guarded::new(change);
     move |shard, key| {
@@ -118,8 +118,8 @@ pub(crate) fn update<T>(
 
 /// Adapts a closure for `update` to `update_with`.
 pub(crate) fn keep_expiry<T>(
-    mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T),
-) -> impl FnMut(Current<'_>) -> (Update, T) {
+    change: impl Fn(Option<&[u8]>) -> (Option<Vec<u8>>, T),
+) -> impl Fn(Current<'_>) -> (Update, T) {
     move |current| {
         let (value, result) = change(current.value);
         (value.into(), result)

@@ -38,7 +38,7 @@ fn add(shard: &mut Shard, account: usize, amount: i64) -> Result<i64, Error> {
 /// check.
 fn transfer(
     rng: &mut fastrand::Rng,
-) -> impl FnMut(&mut Shard) -> Result<(), TransferError> + Send + use<> {
+) -> impl Fn(&mut Shard) -> Result<(), TransferError> + Send + use<> {
     let (from, to) = (rng.usize(..ACCOUNT_COUNT), rng.usize(..ACCOUNT_COUNT));
     let amount = rng.i64(1..60);
     move |shard| {

@@ -137,7 +137,7 @@ impl Once {
     pub async fn update_with(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Current<'_>) -> (Update, Vec<u8>) + Send + 'static,
+        change: impl Fn(Current<'_>) -> (Update, Vec<u8>) + Send + 'static,
     ) -> Result<Vec<u8>, Error> {
         let mut update = closure::update(change);
         let update =

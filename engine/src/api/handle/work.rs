@@ -75,7 +75,7 @@ impl Handle {
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+        change: impl Fn(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
         self.update_with(key, closure::keep_expiry(change)).await
     }
@@ -87,7 +87,7 @@ impl Handle {
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl Fn(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
         let update = closure::update(change);
         self.on_owner(Access::Write, key.as_ref().to_vec(), update).await.map(Guarded::into_inner)
@@ -104,7 +104,8 @@ impl Handle {
     /// `work` may run several times, so it must have no side effects outside the shard. An attempt
     /// that needs the disk or another core, or meets a conflict, is ended by unwinding from within a
     /// call on the shard; no panic is reported. A later attempt is suspended there instead. `work`
-    /// must therefore hold no lock of the application across such a call.
+    /// must therefore hold no lock of the application, and no borrow or scope of a thread-local
+    /// variable, across such a call.
     ///
     /// In a cluster the transaction is linearizable, and takes one round trip on the leader of the
     /// tag's slot. Any other node runs `work` on records from the leader, which costs a request for
@@ -133,6 +134,20 @@ impl Handle {
     /// # }
     /// ```
     ///
+    /// A closure that consumes its input would find it empty in the next attempt, and does not
+    /// compile:
+    ///
+    /// ```compile_fail,E0596
+    /// fn count(store: &gridkv::Handle, mut keys: Vec<String>) {
+    ///     let _ = store.transaction("first", move |shard| {
+    ///         for key in keys.drain(..) {
+    ///             shard.increment(key.as_bytes(), 1)?;
+    ///         }
+    ///         Ok::<_, gridkv::Error>(())
+    ///     });
+    /// }
+    /// ```
+    ///
     /// # Errors
     ///
     /// The errors of `work` and of [`Shard::transaction`], in which case nothing was written,
@@ -141,7 +156,7 @@ impl Handle {
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+        work: impl Fn(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         self.await_enqueued().await?;
         let mut work = Guarded::new(work);
