@@ -149,7 +149,7 @@ pub use crate::api::scan::{BlockingKeys, Entries, Keys, ScanPage};
 pub use crate::api::settings::ReloadReport;
 pub use crate::api::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::api::value::ValueGuard;
-pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
+pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo, StoredSnapshot};
 pub use crate::builder::Builder;
 pub use crate::config::snapshot_target::SnapshotTarget;
 pub use crate::config::{

@@ -20,7 +20,7 @@ use crate::api::operations::Store;
 use crate::api::operations::shard::Shard;
 use crate::api::scan::{BlockingKeys, ScanPage};
 use crate::api::value::ValueGuard;
-use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
+use crate::backup::snapshot::{SnapshotError, SnapshotInfo, StoredSnapshot};
 use crate::runtime::spin;
 
 /// A [`Handle`] whose calls block the calling thread.
@@ -232,6 +232,8 @@ blocking_methods! {
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error>;
     fn snapshot(name: Option<&str>) -> Result<SnapshotInfo, SnapshotError>;
+    fn snapshots() -> Result<Vec<StoredSnapshot>, SnapshotError>;
+    fn remove_snapshot(name: &str) -> Result<(), SnapshotError>;
     fn clear() -> Result<(), Error>;
 }
 

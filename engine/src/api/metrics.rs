@@ -182,6 +182,13 @@ fn write_backups(out: &mut String, node: &Node) {
     let newest_ms = uploads.as_ref().map_or(history.newest_ms, |it| it.newest_ms);
     let help = "Time of the newest complete snapshot, uploaded if that is configured; 0 if none.";
     metric(out, "backup_timestamp_seconds", "gauge", help, newest_ms / 1_000);
+    let space = Snapshots::of(node).space_metrics();
+    let help = "Snapshots in the data directory.";
+    metric(out, "snapshots_stored", "gauge", help, space.stored_count);
+    let help = "Disk space that removing all snapshots would free.";
+    metric(out, "snapshot_held_bytes", "gauge", help, space.held_bytes);
+    let help = "Scheduled snapshots that were removed early to free disk space.";
+    metric(out, "snapshots_reclaimed_total", "counter", help, space.reclaimed_count);
     write_uploads(out, &uploads.unwrap_or_default());
 }
 

@@ -77,6 +77,16 @@ impl DataDir {
         &self.directory
     }
 
+    pub(crate) fn shared_space(&self) -> &SharedSpace {
+        &self.space
+    }
+
+    /// Returns the free and the total bytes of the file system.
+    pub(crate) fn disk_space(&self) -> Option<[u64; 2]> {
+        let space = rustix::fs::statvfs(self.directory.path()).ok()?;
+        Some([space.f_bavail, space.f_blocks].map(|it| it.saturating_mul(space.f_frsize)))
+    }
+
     pub(crate) fn disk_options(&self, config: &Config, shard: u16, io: &IoPort) -> DiskOptions {
         DiskOptions {
             directory: self.directory.shard_path(shard),

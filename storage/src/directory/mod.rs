@@ -32,6 +32,7 @@ mod manifest;
 mod resharding;
 mod snapshot;
 mod snapshot_files;
+mod snapshot_space;
 #[cfg(test)]
 mod tests;
 
@@ -52,6 +53,7 @@ pub use manifest::{from_sealed_toml, to_sealed_toml};
 use snapshot::SNAPSHOT;
 pub use snapshot::{ClusterPart, NameError, SnapshotInfo, SnapshotName, SnapshotSpec};
 pub use snapshot_files::SnapshotFiles;
+pub use snapshot_space::SnapshotSpace;
 
 /// Minimum size of a WAL segment, in bytes.
 pub const SEGMENT_BYTES_MIN: usize = 16 * BLOCK_BYTES;

@@ -348,8 +348,17 @@ impl Directory {
     pub fn remove_snapshot(&self, name: &SnapshotName) -> Result<(), DirectoryError> {
         let path = self.snapshots_path().join(name.as_str());
         let partial = self.partial_snapshot_path(name);
-        std::fs::rename(&path, &partial).map_err(io("rename", &path))?;
-        remove_tree(&partial)
+        match std::fs::rename(&path, &partial) {
+            Ok(()) => remove_tree(&partial)?,
+            // Even the longer name may need space. The snapshot stays listed while it has segments.
+            Err(error) if crate::disk::is_out_of_space(&error) => {
+                (0..self.shard_count()).try_for_each(|it| remove_tree(&shard_path(&path, it)))?;
+                remove_tree(&path)?;
+            }
+            Err(error) => return Err(io("rename", &path)(error)),
+        }
+        // A file system may reuse the space only when the removal is durable.
+        sync_directory(&self.snapshots_path())
     }
 
     fn partial_snapshot_path(&self, name: &SnapshotName) -> PathBuf {

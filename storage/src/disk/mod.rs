@@ -31,9 +31,9 @@ pub use self::port::{IoPort, Submission};
 pub use self::probe::{ProbeResult, probe};
 #[cfg(any(test, feature = "testing"))]
 pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
-pub use self::space::SharedSpace;
 #[cfg(feature = "file")]
 pub(crate) use self::space::SpaceHandle;
+pub use self::space::{SharedSpace, SpaceOffer};
 pub use self::wakeup::{Wakeup, WakeupSender};
 
 /// Offsets, lengths and addresses of reads and writes are multiples of this.

@@ -1,7 +1,8 @@
-//! Coordinates the release of free space among the WALs of a node that share a disk.
+//! Coordinates the release of free space among the WALs of a node that share a disk, and its
+//! scheduled snapshots.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gridkv_cluster::Instant;
@@ -16,10 +17,34 @@ pub struct SharedSpace(Arc<SharedState>);
 
 #[derive(Debug, Default)]
 struct SharedState {
-    /// Number of WALs that can release space.
+    /// Number of handles whose owners can release space.
     releasable_count: AtomicUsize,
     /// Time at which the current request for space expires, in nanoseconds.
     request_expires_at: AtomicU64,
+    has_shortage: AtomicBool,
+}
+
+impl SharedSpace {
+    /// Announces that the caller can release space. Until the offer is dropped, a WAL that cannot
+    /// create a file makes writes wait for a bounded time, instead of rejecting them.
+    #[must_use]
+    pub fn offer(&self) -> SpaceOffer {
+        let mut handle = SpaceHandle::new(self.clone());
+        handle.set_can_release(true);
+        SpaceOffer { _handle: handle }
+    }
+
+    /// Returns true if a WAL has run out of space since the last call. A WAL that still needs space
+    /// tries again at least twice per second.
+    pub fn take_shortage(&self) -> bool {
+        self.0.has_shortage.swap(false, Ordering::AcqRel)
+    }
+}
+
+/// The result of [`SharedSpace::offer`].
+#[derive(Debug)]
+pub struct SpaceOffer {
+    _handle: SpaceHandle,
 }
 
 /// One WAL's handle to the shared state.
@@ -46,7 +71,12 @@ impl SpaceHandle {
         }
     }
 
-    /// Requests space. Returns true if any WAL can release some.
+    /// Records that an operation has found the disk full.
+    pub(crate) fn report_shortage(&self) {
+        self.shared.0.has_shortage.store(true, Ordering::Release);
+    }
+
+    /// Requests space. Returns true if some can be released.
     pub(crate) fn request_space(&self, now: Instant) -> bool {
         let expires_at = now + REQUEST_LIFETIME;
         self.shared.0.request_expires_at.fetch_max(expires_at.as_nanos(), Ordering::AcqRel);

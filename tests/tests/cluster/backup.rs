@@ -183,8 +183,9 @@ fn flush_record_is_not_reported_as_damage() {
 #[ignore = "slow"]
 fn failed_scheduled_part_is_taken_alone() {
     let mut cluster = Cluster::start(2, &Spec::file().with("--snapshot-every 1h"));
-    assert!(snapshot(&mut cluster, "auto-twice").status.success());
-    assert!(!snapshot(&mut cluster, "auto-twice").status.success());
+    let name = "auto-2027-01-01T00-00-00.000Z";
+    assert!(snapshot(&mut cluster, name).status.success());
+    assert!(!snapshot(&mut cluster, name).status.success());
     cluster.members[0].wait_for_log(&["snapshot failed"]);
     cluster.members[0].wait_for_log(&["snapshot taken"]);
 }

@@ -18,6 +18,7 @@ mod pages;
 mod persistence;
 mod recovery_point;
 mod segments;
+mod snapshot_space;
 mod snapshots;
 
 use gridkv::Builder;

@@ -20,7 +20,7 @@ use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::Shards;
 use gridkv_storage::{LogStats, Stats};
 
-use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
+use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo, StoredSnapshot};
 use crate::runtime::caller::Caller;
 use crate::runtime::mailbox::Message;
 use crate::runtime::node::{CONTROL_CORE, Node};
@@ -160,6 +160,34 @@ impl Handle {
         snapshot::start(&self.caller, name, None)?
             .await
             .unwrap_or_else(|_| Err(Error::Interrupted.into()))
+    }
+
+    /// Returns the snapshots in this node's data directory, sorted by name. A background thread
+    /// examines each of their files.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::NotOnDisk`] if the backend has no snapshots.
+    #[doc = cancel_safety!(read)]
+    pub async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, SnapshotError> {
+        self.caller.check_usable()?;
+        snapshot::list(&self.caller).await
+    }
+
+    /// Removes a snapshot from this node's data directory, even if the disk is full. Its uploaded
+    /// copy and the parts of other members remain, and an upload in progress fails.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::NotFound`] if there is no such snapshot, and [`SnapshotError::Directory`] if
+    /// its files cannot be removed.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: once the removal has started, it is completed.
+    pub async fn remove_snapshot(&self, name: &str) -> Result<(), SnapshotError> {
+        self.caller.check_usable()?;
+        snapshot::remove(&self.caller, name).await
     }
 
     /// Removes all keys. Waits if a write-ahead log is temporarily out of space.

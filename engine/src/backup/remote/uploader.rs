@@ -130,8 +130,9 @@ impl Uploader {
         self.shared.metrics().clone()
     }
 
-    pub(crate) fn is_uploading(&self, name: &SnapshotName) -> bool {
-        self.shared.metrics().current.as_ref() == Some(name)
+    /// Returns the snapshot that is being uploaded.
+    pub(crate) fn current(&self) -> Option<SnapshotName> {
+        self.shared.metrics().current.clone()
     }
 
     /// Aborts the current upload and waits for the thread to exit.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, or};
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
 use gridkv_core::error::Error;
@@ -13,11 +13,14 @@ use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
 use gridkv_storage::directory::{self, ClusterPart, DirectoryError, SnapshotName, SnapshotSpec};
 
+use super::retention::RetentionWorker;
 use super::settle::{
     ClusterCut, SettleCheck, is_node_settled, wait_until_sealed, wait_until_settled,
 };
-use super::{CatalogSource, SnapshotError, SnapshotInfo, Snapshots, not_on_disk};
-use crate::backup::remote::SCHEDULED_PREFIX;
+use super::{
+    CatalogSource, SnapshotError, SnapshotInfo, Snapshots, is_scheduled, not_on_disk, retention_of,
+};
+use crate::backup::remote::Uploader;
 use crate::clock::wall_time;
 use crate::runtime::caller::Caller;
 use crate::runtime::data::DataDir;
@@ -58,6 +61,8 @@ pub(super) struct Coordinator {
 impl Coordinator {
     /// Takes the snapshot, logs and records its result, and applies retention.
     pub(super) fn run(&self) -> Result<SnapshotInfo, SnapshotError> {
+        // Pinned files hold space too, for which writes should wait.
+        let _offer = self.is_scheduled().then(|| self.data.shared_space().offer());
         let result = self.take();
         let took = self.started_at.elapsed();
         let name = self.name.as_str();
@@ -67,9 +72,8 @@ impl Coordinator {
                     name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
                     ?took, "snapshot taken"
                 );
-                if self.is_scheduled() {
-                    self.prune();
-                }
+                // This fails only if the node is stopping.
+                let _ = self.apply_retention();
                 if let Some(uploader) = &Snapshots::of(self.caller.node()).uploader {
                     uploader.on_snapshot();
                 }
@@ -81,7 +85,7 @@ impl Coordinator {
     }
 
     fn is_scheduled(&self) -> bool {
-        self.name.as_str().starts_with(SCHEDULED_PREFIX)
+        is_scheduled(&self.name)
     }
 
     /// Records the result of [`Self::take`], which allows the next snapshot to start.
@@ -113,20 +117,15 @@ impl Coordinator {
         }
     }
 
-    /// Removes the oldest scheduled snapshots beyond the retention count.
-    fn prune(&self) {
-        let mut completed = self.data.directory().list_snapshots(SCHEDULED_PREFIX);
-        let excess = completed.len().saturating_sub(self.caller.node().config.snapshot_keep);
-        // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
-        // period would never complete.
-        let uploader = Snapshots::of(self.caller.node()).uploader.as_ref();
-        let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_uploading(name));
-        for (name, _) in completed.drain(..excess).filter(|(name, _)| !is_uploading(name)) {
-            match self.data.directory().remove_snapshot(&name) {
-                Ok(()) => tracing::info!(name = name.as_str(), "removed an old snapshot"),
-                Err(error) => tracing::warn!(%error, "cannot remove an old snapshot"),
-            }
+    /// Reports the new snapshot to the retention thread, and waits until it has removed old ones.
+    fn apply_retention(&self) -> Result<(), SnapshotError> {
+        let retention = retention_of(&self.caller)?;
+        if !self.is_scheduled() {
+            return block_on(retention.call(RetentionWorker::measure));
         }
+        let uploader = Snapshots::of(self.caller.node()).uploader.as_ref();
+        let uploading = uploader.and_then(Uploader::current);
+        block_on(retention.call(move |worker, data| worker.prune(data, uploading.as_ref())))
     }
 
     /// Returns the part of the cluster's data that this node currently holds, or `None` for a
@@ -203,8 +202,30 @@ impl Coordinator {
         }
     }
 
+    /// Waits for a step that needs disk space. A scheduled snapshot gives up when no more can be
+    /// freed, because writes may be waiting for the files that it has pinned.
+    fn unless_exhausted<T>(
+        &self,
+        step: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        if !self.is_scheduled() {
+            return block_on(step);
+        }
+        let (permit, revoked) = oneshot::async_channel();
+        Snapshots::of(self.caller.node()).state().roll_permit = Some(permit);
+        block_on(or(step, async {
+            // The channel is only ever closed.
+            let _ = revoked.await;
+            Err(Error::DiskFull)
+        }))
+    }
+
     /// Performs the steps in the module documentation.
     fn take(&self) -> Result<Taken, SnapshotError> {
+        if self.is_scheduled() && Snapshots::of(self.caller.node()).is_space_exhausted() {
+            // The logs depend on reusing their files, which a snapshot would prevent.
+            return Err(Error::DiskFull.into());
+        }
         let mut pins = PinGuard { caller: &self.caller, cores: Vec::new() };
         let announce = |cut| {
             let announce = move |state: &mut CoreState| {
@@ -236,7 +257,7 @@ impl Coordinator {
         wait_until_settled(&self.caller, check).ok_or(SnapshotError::Unsettled)?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.caller.node().layout.core_count {
-            let rolled = block_on(self.caller.run_retryable(core, roll_logs()))?;
+            let rolled = self.unless_exhausted(self.caller.run_retryable(core, roll_logs()))?;
             let names = rolled.files.ok_or_else(|| not_on_disk(&self.caller))?;
             wait_until_sealed(&self.caller, core, &names)?;
             files.extend(names);

@@ -1,6 +1,6 @@
 //! What the outcomes of a node's snapshots mean for its backups.
 
-use gridkv_storage::directory::{ClusterPart, SnapshotInfo};
+use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
 
 /// One scheduled snapshot without the other members is normal after a restart or a rebalancing.
 const INCOMPLETE_COUNT_MAX: u32 = 1;
@@ -19,6 +19,19 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Summarizes the snapshots that exist in a data directory.
+    pub(super) fn read(directory: &Directory) -> Self {
+        let mut history = Self::default();
+        for (name, _) in directory.list_snapshots("") {
+            // A snapshot whose metadata cannot be read cannot be restored.
+            if let Ok(files) = SnapshotFiles::open(&directory.snapshots_path().join(name.as_str()))
+            {
+                history.on_success(&files.info, false);
+            }
+        }
+        history
+    }
+
     pub(super) fn on_success(&mut self, snapshot: &SnapshotInfo, is_scheduled: bool) {
         let is_complete = snapshot.part.as_ref().is_none_or(|part| {
             part.is_cluster_wide || ClusterPart::count_slots_without_quorum(&[part]) == Some(0)

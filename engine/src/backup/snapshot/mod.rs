@@ -34,6 +34,8 @@
 
 mod coordinator;
 mod history;
+mod pressure;
+mod retention;
 pub(crate) mod settle;
 
 use std::path::PathBuf;
@@ -44,10 +46,12 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Timestamp, WallTime};
 use gridkv_core::error::Error;
-use gridkv_storage::directory::{DirectoryError, NameError, SnapshotFiles, SnapshotName};
+use gridkv_storage::directory::{DirectoryError, NameError, SnapshotName};
 
 use self::coordinator::Coordinator;
 use self::history::History;
+pub use self::retention::StoredSnapshot;
+use self::retention::{Retention, RetentionWorker, SpaceMetrics};
 use self::settle::ClusterCut;
 use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader, open_store};
 use crate::clock::wall_time;
@@ -60,6 +64,12 @@ use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
 
 /// Maximum delay before retrying a scheduled snapshot that could not be started.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The time for which a log is assumed to lack space after it has reported that.
+const SHORTAGE_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The time for which a node without a schedule reports the early removal of a snapshot.
+const REPORT_TIME_UNSCHEDULED: Duration = Duration::from_secs(60 * 60);
 
 /// The node's source of users and function libraries, which are not records. It returns them as a
 /// [catalog file](gridkv_cluster::catalog::Catalog::encode_users), or `None` if there are none.
@@ -86,7 +96,7 @@ pub struct SnapshotInfo {
     pub took: Duration,
 }
 
-/// An error that prevented a snapshot. No partial snapshot is left behind.
+/// An error that prevented a snapshot or its removal. No partial snapshot is left behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
@@ -102,6 +112,12 @@ pub enum SnapshotError {
     /// Another snapshot is in progress.
     #[error("a snapshot is already in progress: try again when it is done")]
     InProgress,
+    /// The snapshot to remove does not exist.
+    #[error("this node has no snapshot named {name}")]
+    NotFound {
+        /// The requested name.
+        name: String,
+    },
     /// The name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
@@ -125,7 +141,7 @@ pub enum SnapshotError {
              restart with `--salvage` if it is permanently lost"
     )]
     Unsettled,
-    /// The snapshot's files could not be created.
+    /// The snapshot's files could not be created or removed.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// The snapshot thread could not be started.
@@ -137,8 +153,22 @@ pub enum SnapshotError {
 pub(crate) struct Snapshots {
     /// Weak, because a handle may outlive its engine and must not keep the directory locked.
     data: Weak<DataDir>,
-    state: Mutex<SnapshotState>,
+    state: SharedState,
     uploader: Option<Uploader>,
+    /// `None` if the backend has no snapshots.
+    retention: Option<Retention>,
+    /// The time for which the early removal of a snapshot degrades the node's health.
+    report_time: Duration,
+}
+
+#[derive(Clone)]
+struct SharedState(Arc<Mutex<SnapshotState>>);
+
+impl SharedState {
+    /// Locks the state. Poisoning is ignored because the state is consistent after every update.
+    fn lock(&self) -> MutexGuard<'_, SnapshotState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// Snapshot metrics since the node started.
@@ -170,7 +200,10 @@ struct Part {
 
 struct SnapshotState {
     metrics: SnapshotMetrics,
+    space: SpaceMetrics,
     history: History,
+    /// Dropping this cancels a scheduled snapshot that is waiting for space to roll a log.
+    roll_permit: Option<oneshot::Sender<()>>,
     latest_part: Option<Part>,
     thread: Option<JoinHandle<()>>,
     /// The time at which the next scheduled snapshot is due.
@@ -206,7 +239,8 @@ impl Snapshots {
         config: &Config,
     ) -> Result<Self, OpenError> {
         let interval = config.snapshot_every;
-        let latest = data.and_then(|data| data.directory().list_snapshots(SCHEDULED_PREFIX).pop());
+        let stored = data.map(|it| it.directory().list_snapshots("")).unwrap_or_default();
+        let latest = stored.iter().rfind(|(name, _)| is_scheduled(name));
         let age =
             latest.and_then(|(_, modified_at)| modified_at.elapsed().ok()).unwrap_or_default();
         let due_at = data.and(interval).map(|it| Instant::now() + it.saturating_sub(age));
@@ -218,17 +252,11 @@ impl Snapshots {
             count: 0,
             record_count: 0,
         };
-        let mut history = History::default();
-        if let Some(directory) = data.map(|it| it.directory()) {
-            for (name, _) in directory.list_snapshots("") {
-                // A snapshot whose metadata cannot be read cannot be restored.
-                let files = SnapshotFiles::open(&directory.snapshots_path().join(name.as_str()));
-                files.iter().for_each(|it| history.on_success(&it.info, false));
-            }
-        }
         let state = Mutex::new(SnapshotState {
             metrics,
-            history,
+            space: SpaceMetrics::default(),
+            history: data.map(|it| History::read(it.directory())).unwrap_or_default(),
+            roll_permit: None,
             latest_part: None,
             thread: None,
             due_at,
@@ -236,8 +264,24 @@ impl Snapshots {
             retry_at: None,
             requester: None,
         });
+        let state = SharedState(Arc::new(state));
+        let retention = data
+            .filter(|_| config.is_on_disk() && !config.lacks_snapshots())
+            .map(|data| Retention::start(data, state.clone(), config))
+            .transpose()
+            .map_err(|source| OpenError::Data {
+                path: config.data.display().to_string(),
+                source,
+            })?;
+        let report_time = interval.map_or(REPORT_TIME_UNSCHEDULED, |it| it.saturating_mul(2));
         let uploader = start_uploader(data, config)?;
-        Ok(Self { data: data.map_or_else(Weak::new, Arc::downgrade), state, uploader })
+        Ok(Self {
+            data: data.map_or_else(Weak::new, Arc::downgrade),
+            state,
+            uploader,
+            retention,
+            report_time,
+        })
     }
 
     pub(crate) fn of(node: &Node) -> &Self {
@@ -313,28 +357,44 @@ impl Snapshots {
         self.state().history
     }
 
+    pub(crate) fn space_metrics(&self) -> SpaceMetrics {
+        self.state().space
+    }
+
+    /// Returns true if the logs lack space even without scheduled snapshots.
+    fn is_space_exhausted(&self) -> bool {
+        self.space_metrics().exhausted_at.is_some_and(|at| at.elapsed() < SHORTAGE_LIFETIME)
+    }
+
     /// Describes why scheduled snapshots or uploads need an operator's attention.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> + use<> {
         let upload_problem = self.upload_metrics().and_then(|it| it.describe_problem());
-        self.history().describe_problem().map(str::to_owned).into_iter().chain(upload_problem)
+        let reclaimed_at = self.space_metrics().reclaimed_at;
+        let space_problem = reclaimed_at.filter(|at| at.elapsed() < self.report_time).map(|_| {
+            "scheduled snapshots were removed early to free disk space: enlarge the disk or lower \
+             `snapshot_keep`"
+        });
+        let problems = self.history().describe_problem().into_iter().chain(space_problem);
+        problems.map(str::to_owned).chain(upload_problem)
     }
 
     /// Tells the operator of a full disk that snapshots keep deletions from freeing it, if there are
-    /// any. They may be the only backups, so the node does not remove them itself.
+    /// any. The node does not remove manual ones itself.
     pub(crate) fn space_problem(&self) -> Option<String> {
-        let data = self.data.upgrade()?;
-        (!data.directory().list_snapshots("").is_empty()).then(|| {
-            let path = data.directory().snapshots_path();
+        let path = self.data.upgrade()?.directory().snapshots_path();
+        let SpaceMetrics { stored_count, held_bytes, .. } = self.space_metrics();
+        (stored_count > 0).then(|| {
             format!(
-                "snapshots keep the space of deleted keys: move or remove those in {}",
+                "snapshots keep the space of deleted keys ({} MiB): move those in {}, or use \
+                 `gridkv snapshot --remove`",
+                held_bytes >> 20,
                 path.display()
             )
         })
     }
 
-    /// Locks the state. Poisoning is ignored because the state is consistent after every update.
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -350,6 +410,8 @@ impl BackgroundWork for Snapshots {
         let thread = self.state().thread.take_if(|_| !has_hung_core);
         // If the thread panicked, it has already reported the panic.
         let _ = thread.map(JoinHandle::join);
+        let thread = self.retention.as_ref().and_then(Retention::stop);
+        let _ = thread.filter(|_| !has_hung_core).map(JoinHandle::join);
     }
 }
 
@@ -357,8 +419,7 @@ impl BackgroundWork for Snapshots {
 impl Snapshots {
     /// Returns the free and the total bytes of the data directory's file system, if there is one.
     pub(crate) fn disk_space(&self) -> Option<[u64; 2]> {
-        let space = rustix::fs::statvfs(self.data.upgrade()?.directory().path()).ok()?;
-        Some([space.f_bavail, space.f_blocks].map(|it| it.saturating_mul(space.f_frsize)))
+        self.data.upgrade()?.disk_space()
     }
 
     pub(crate) fn free_bytes(&self) -> Option<u64> {
@@ -402,6 +463,21 @@ fn not_on_disk(caller: &Caller) -> SnapshotError {
     SnapshotError::NotOnDisk { storage: caller.node().config.storage.clone() }
 }
 
+fn retention_of(caller: &Caller) -> Result<&Retention, SnapshotError> {
+    Snapshots::of(caller.node()).retention.as_ref().ok_or_else(|| not_on_disk(caller))
+}
+
+/// Returns the snapshots in the data directory, sorted by name.
+pub(crate) async fn list(caller: &Caller) -> Result<Vec<StoredSnapshot>, SnapshotError> {
+    retention_of(caller)?.call(RetentionWorker::list).await
+}
+
+/// Removes a snapshot from the data directory.
+pub(crate) async fn remove(caller: &Caller, name: &str) -> Result<(), SnapshotError> {
+    let name = SnapshotName::new(name)?;
+    retention_of(caller)?.call(move |worker, data| worker.remove(data, &name)).await?
+}
+
 /// Starts a snapshot. Without a `name`, it is named after the current time.
 ///
 /// `cut` is given for a part of a cluster-wide snapshot, and is then in the future.
@@ -428,7 +504,7 @@ pub(crate) fn start(
     let started_at = Instant::now();
     if cut.is_some() {
         state.latest_part = Some(Part { name: name.as_str().to_owned(), result: None });
-        if name.as_str().starts_with(SCHEDULED_PREFIX) {
+        if is_scheduled(&name) {
             state.cluster_wide_count += 1;
             state.due_at = caller.node().config.snapshot_every.map(|every| started_at + every);
         }
@@ -450,6 +526,12 @@ pub(crate) fn start(
 
 fn scheduled_name() -> String {
     format!("{SCHEDULED_PREFIX}{}", timestamp_name(wall_time()))
+}
+
+/// Returns true for a result of [`scheduled_name`]. The prefix alone may be an operator's choice.
+fn is_scheduled(name: &SnapshotName) -> bool {
+    let shape = name.as_str().replace(|it: char| it.is_ascii_digit(), "0");
+    shape.strip_prefix(SCHEDULED_PREFIX) == Some("0000-00-00T00-00-00.000Z")
 }
 
 /// Returns a name that sorts chronologically.

@@ -1,4 +1,4 @@
-//! Snapshots: BGSAVE, SAVE, LASTSAVE, GRIDKV SNAPSHOT.
+//! Snapshots: BGSAVE, SAVE, LASTSAVE, and GRIDKV SNAPSHOT, SNAPSHOTS and DELSNAPSHOT.
 
 use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::resp::failure::Failure;
@@ -56,5 +56,28 @@ pub(super) async fn snapshot(call: TaskCall) -> Result {
     };
     let info = call.handle.snapshot(name.as_deref()).await?;
     call.reply(|reply| reply.bulk(info.path.display().to_string().as_bytes()));
+    Ok(())
+}
+
+/// `GRIDKV SNAPSHOTS`: replies with the name, kind, bytes and exclusive bytes of each snapshot.
+pub(super) async fn list_snapshots(call: TaskCall) -> Result {
+    let snapshots = call.handle.snapshots().await?;
+    call.reply(|reply| {
+        reply.array(snapshots.len());
+        for snapshot in &snapshots {
+            reply.array(4);
+            reply.bulk(snapshot.name.as_bytes());
+            reply.simple(if snapshot.is_scheduled { "scheduled" } else { "manual" });
+            reply.number(snapshot.bytes);
+            reply.number(snapshot.exclusive_bytes);
+        }
+    });
+    Ok(())
+}
+
+/// `GRIDKV DELSNAPSHOT name`: removes a snapshot from this node's disk.
+pub(super) async fn remove_snapshot(call: TaskCall) -> Result {
+    call.handle.remove_snapshot(&text(&call.arguments[2])).await?;
+    call.reply_ok();
     Ok(())
 }

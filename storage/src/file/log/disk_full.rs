@@ -55,6 +55,7 @@ impl<D: Disk> Wal<D> {
     /// Handles a failure to create a file. Returns true if space will be available soon, in which
     /// case writes wait for it.
     pub(super) fn try_wait_for_space(&mut self) -> bool {
+        self.space.report_shortage();
         let since = *self.space_wait_started_at.get_or_insert(self.now);
         // Startup does not wait, because reads can be served without an active segment.
         let is_space_expected = self.has_active()
@@ -66,6 +67,7 @@ impl<D: Disk> Wal<D> {
 
     /// Handles a write into an existing file that ran out of space. The write is retried later.
     pub(in crate::file) fn on_out_of_space(&mut self, error: &io::Error) {
+        self.space.report_shortage();
         if self.blocked_until.is_none() {
             tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
         }
@@ -93,6 +95,7 @@ impl<D: Disk> Wal<D> {
     /// Rechecks for free space in the cases where no pending write would detect it.
     pub(super) fn recheck_space(&mut self) {
         if self.is_low_on_space {
+            self.space.report_shortage();
             self.is_low_on_space = self.disk.is_low_on_space();
         }
         if self.is_blocked() && !self.is_backing_off() && !self.has_pending_writes() {

@@ -208,6 +208,8 @@ pub(super) const ROWS: &[Command] = &[
         "Runs a read of the embedded API. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, READS),
     command("gridkv|consistency", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for."),
+    command("gridkv|delsnapshot", 3, ADMIN, "server", "1.0.0", Run::Task,
+        "Removes a snapshot from the node's disk.").with_flag(Flag::NoMulti),
     command("gridkv|dump", 5, READ, "server", "1.0.0", Run::Key(crate::commands::dumps::dump_part),
         "Returns a part of a collection in the format of DUMP.").with_keys(SUBCOMMAND_KEY, READS),
     command("gridkv|evict", 4, INTERNAL, "server", "1.0.0", Run::Key(keys::evict),
@@ -226,6 +228,9 @@ pub(super) const ROWS: &[Command] = &[
         "Sets which keys the connection's SCAN, KEYS and DBSIZE cover."),
     command("gridkv|snapshot", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Takes a snapshot and returns its directory.").with_flag(Flag::NoMulti),
+    command("gridkv|snapshots", 2, ADMIN, "server", "1.0.0", Run::Task,
+        "Returns the node's snapshots, each with its kind, its size and the bytes that only it holds.")
+        .with_flag(Flag::NoMulti),
     command("gridkv|with", -4, SECRET_CONNECTION, "server", "1.0.0", Run::WithLevel,
         "Runs a command at the specified consistency level."),
     command("hello", -1, PRE_AUTH, "connection", "6.0.0", Run::Session,

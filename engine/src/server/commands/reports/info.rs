@@ -201,6 +201,10 @@ fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
     let current_duration = snapshots.started_at.map(|started_at| started_at.elapsed());
     field(report, "rdb_current_bgsave_time_sec", seconds(current_duration));
     field(report, "rdb_saves", snapshots.count);
+    let space = Snapshots::of(call.handle.node()).space_metrics();
+    field(report, "snapshots_stored", space.stored_count);
+    field(report, "snapshot_held_bytes", space.held_bytes);
+    field(report, "snapshots_reclaimed", space.reclaimed_count);
     field(report, "aof_enabled", u8::from(data.totals.all.log.is_some()));
     field(report, "aof_rewrite_in_progress", 0);
     field(report, "aof_rewrite_scheduled", 0);

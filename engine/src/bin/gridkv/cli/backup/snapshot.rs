@@ -1,4 +1,4 @@
-//! `gridkv snapshot`: takes a snapshot on a running node and prints its directory.
+//! `gridkv snapshot`: takes, lists or removes the snapshots of a running node.
 
 use std::io::Write as _;
 
@@ -9,16 +9,20 @@ use crate::cli::admin::{self, admin_address, admin_flags, connect};
 use crate::cli::connection::NodeStream;
 use crate::cli::{flag, print_line, required, switch};
 
-const REPLY_BYTES_MAX: usize = 64 << 10;
+const REPLY_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) fn command() -> Command {
     let name = Arg::new("name").value_name("NAME");
     let password = flag("password", "TEXT", "the node's password [default: GRIDKV_PASSWORD]");
+    let list = switch("list", "lists the node's snapshots and their disk space instead");
+    let remove = switch("remove", "removes the snapshot NAME from the node's disk instead");
     Command::new("snapshot")
         .about("takes a snapshot on a running node and prints its directory")
         .arg(name.help("letters, digits, `-`, `_` and `.` [default: the current time]"))
         .arg(password)
         .arg(switch("cluster", "takes a snapshot on every reachable member of the cluster"))
+        .arg(list.conflicts_with_all(["name", "cluster", "remove"]))
+        .arg(remove.requires("name").conflicts_with("cluster"))
         .args(admin_flags())
         // A single node is contacted on its client port, so `--admin` would be ignored and the
         // request could reach another node.
@@ -53,12 +57,36 @@ fn snapshot_node(matches: &ArgMatches) -> Result<String, String> {
         call(&mut *stream, &[b"AUTH", user.as_bytes(), password.as_bytes()])?;
     }
     let name = matches.get_one::<String>("name");
-    let mut arguments: Vec<&[u8]> = vec![b"GRIDKV", b"SNAPSHOT"];
+    let subcommand: &[u8] = match (matches.get_flag("list"), matches.get_flag("remove")) {
+        (true, _) => b"SNAPSHOTS",
+        (_, true) => b"DELSNAPSHOT",
+        _ => b"SNAPSHOT",
+    };
+    let mut arguments: Vec<&[u8]> = vec![b"GRIDKV", subcommand];
     arguments.extend(name.map(|name| name.as_bytes()));
-    match call(&mut *stream, &arguments)? {
-        Value::Bulk(path) => Ok(String::from_utf8_lossy(&path).into_owned()),
-        other => Err(format!("unexpected reply from {address}: {other:?}; is it a GridKV node?")),
+    let reply = call(&mut *stream, &arguments)?;
+    let output = match &reply {
+        Value::Bulk(text) | Value::Simple(text) => Some(String::from_utf8_lossy(text).into_owned()),
+        Value::Array(rows) => format_list(rows),
+        _ => None,
+    };
+    output
+        .ok_or_else(|| format!("unexpected reply from {address}: {reply:?}; is it a GridKV node?"))
+}
+
+/// Formats the reply to `GRIDKV SNAPSHOTS` as a table. Returns `None` if it is malformed.
+fn format_list(rows: &[Value]) -> Option<String> {
+    use Value::{Array, Bulk, Integer, Simple};
+    let mut lines = vec![format!("{:30} {:9} {:>15} {:>15}", "NAME", "KIND", "BYTES", "EXCLUSIVE")];
+    for row in rows {
+        let Array(row) = row else { return None };
+        let [Bulk(name), Simple(kind), Integer(bytes), Integer(exclusive)] = &row[..] else {
+            return None;
+        };
+        let (name, kind) = (String::from_utf8_lossy(name), String::from_utf8_lossy(kind));
+        lines.push(format!("{name:30} {kind:9} {bytes:>15} {exclusive:>15}"));
     }
+    Some(lines.join("\n"))
 }
 
 /// Sends a command and waits for its reply. There is no timeout, because a snapshot can take long.
