@@ -69,7 +69,7 @@ done
 
 step "soak test"
 # Two minutes are long enough to find wrong replies, but not leaks.
-TESTED_SERVER=$server "$target/debug/soak" --minutes 2 --fault-every 8s --seed 1
+TESTED_SERVER=$server "$target/debug/soak" --fixed --minutes 2 --fault-every 8s --seed 1
 
 step "black-box tests"
 python3 tests/blackbox "$server"

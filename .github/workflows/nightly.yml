@@ -41,7 +41,7 @@ jobs:
             run: as-root tests/without_io_uring.py cargo test --workspace --config .cargo/full.toml --test cluster -- --include-ignored
           - name: soak
             tier: full
-            run: as-root cargo xtask soak --minutes 120
+            run: as-root cargo xtask soak --fixed --minutes 120
           - name: histories
             tier: full
             run: as-root cargo xtask histories

@@ -1,5 +1,5 @@
-//! The `soak` binary: runs three nodes under load and faults for hours, checks them against a
-//! model, and watches for leaks.
+//! The `soak` binary: runs real nodes under load and faults for hours, checks them against a
+//! model, and watches their memory.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use gridkv_tests::process::{eprint_line, interrupt_flag, print_line};
-use gridkv_tests::soak::{Options, fault_names, run};
+use gridkv_tests::soak::{LOAD_NAMES, Options, Profile, fault_names, run};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
@@ -38,15 +38,18 @@ fn command() -> Command {
     };
     let hours = option("hours", "H", "length of the run, such as 0.5").default_value("2");
     let minutes = option("minutes", "M", "length of the run in minutes").conflicts_with("hours");
-    let seed = option("seed", "N", "random seed for faults and requests [default: random]");
+    let seed =
+        option("seed", "N", "random seed for options, faults and requests [default: random]");
     let faults = option("faults", "NAME,...", "inject only these faults").value_delimiter(',');
+    let loads = option("loads", "NAME,...", "draw overloads from these loads").value_delimiter(',');
     let node =
         option("node", "OPTIONS", "extra node options, such as '--transport quic --storage lsm'");
     let out = option("out", "DIR", "keep logs and samples in DIR, even if the run passes");
     let backlog = option("backlog", "JOBS", "keep this many jobs of 1 KB in three more queues");
-    let defaults = "use the server's default buffers, log files, timeouts and repair interval";
+    let defaults = "like --fixed, with the server's default buffers, log files and timeouts";
+    let fixed = "look for leaks in three nodes with fixed options, without overloads";
     Command::new("soak")
-        .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
+        .about("Runs nodes with random options under load and faults, and checks replies and memory.")
         .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Without them, select other faults with --faults.")
         .arg(hours.value_parser(parse_positive))
         .arg(minutes.value_parser(parse_positive))
@@ -55,8 +58,10 @@ fn command() -> Command {
         .arg(time("pause", "pause of each writer between requests", "10ms"))
         .arg(backlog.value_parser(value_parser!(usize)))
         .arg(Arg::new("defaults").long("defaults").action(ArgAction::SetTrue).help(defaults))
+        .arg(Arg::new("fixed").long("fixed").action(ArgAction::SetTrue).help(fixed))
         .arg(seed.value_parser(value_parser!(u64)))
         .arg(faults.value_parser(fault_names()))
+        .arg(loads.value_parser(LOAD_NAMES).default_values(LOAD_NAMES))
         .arg(node.allow_hyphen_values(true).value_parser(parse_pairs))
         .arg(out.value_parser(value_parser!(PathBuf)))
 }
@@ -89,8 +94,13 @@ fn options(matches: &ArgMatches, out: PathBuf) -> Options {
         pause: time("pause"),
         seed: matches.get_one("seed").copied().unwrap_or_else(|| fastrand::u64(..)),
         faults,
+        loads: matches.get_many("loads").expect("the flag has a default").cloned().collect(),
         backlog: matches.get_one("backlog").copied().unwrap_or(0),
-        uses_defaults: matches.get_flag("defaults"),
+        profile: match (matches.get_flag("defaults"), matches.get_flag("fixed")) {
+            (true, _) => Profile::Defaults,
+            (_, true) => Profile::Fixed,
+            _ => Profile::Drawn,
+        },
         node_options: matches.get_one("node").cloned().unwrap_or_default(),
         out,
     }

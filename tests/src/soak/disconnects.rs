@@ -74,6 +74,9 @@ pub(super) fn run(
 
 /// Returns the number of replicated operations that have failed on all nodes.
 fn failed_count(testbed: &mut Testbed) -> u64 {
+    if !testbed.setup.is_cluster {
+        return 0;
+    }
     let mut count = 0;
     for site in testbed.running() {
         count += testbed.member(site).metric("gridkv_cluster_not_applied_total");

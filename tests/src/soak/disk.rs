@@ -11,10 +11,6 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::process::run_tool;
 
-/// Size of the sparse image. It is large because `--storage lsm` treats a disk with a few hundred
-/// MiB free as full.
-const IMAGE_BYTES: u64 = 4 << 30;
-
 /// Freezes a file system, prints a line, and thaws the file system when standard input is closed.
 const FREEZE_SCRIPT: &str = r#"trap '' HUP INT TERM PIPE
 fsfreeze --freeze "$0" || exit
@@ -32,12 +28,12 @@ pub(super) struct Disk(PathBuf);
 pub(super) struct FreezeGuard(Child);
 
 impl Disk {
-    /// Mounts a new file system on a directory.
-    pub(super) fn mount(directory: &Path) -> Result<Self, String> {
+    /// Mounts a new file system of `bytes` bytes on a directory.
+    pub(super) fn mount(directory: &Path, bytes: u64) -> Result<Self, String> {
         let image = directory.with_extension("image");
-        let sized = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
+        let sized = File::create(&image).and_then(|file| file.set_len(bytes));
         sized.map_err(|error| format!("{}: {error}", image.display()))?;
-        run_tool(&["mkfs.ext4", "-q", "-m", "0", &image.to_string_lossy()])?;
+        run_tool(&["mkfs.ext4", "-q", "-b", "4096", "-m", "0", &image.to_string_lossy()])?;
         mount_image(directory)?;
         Ok(Self(directory.to_owned()))
     }

@@ -8,6 +8,8 @@ use fastrand::Rng;
 use rustix::process::Signal;
 
 use super::monitor::Monitor;
+use super::overload::{self, Disks};
+use super::setup::Setup;
 use super::testbed::{ANCHOR, Testbed};
 use super::{certificate, disconnects, full_disks};
 use crate::cluster::failover::FailoverClient;
@@ -33,10 +35,12 @@ pub(super) enum Fault {
     Certificates,
     JoinAndLeave,
     Disconnect,
+    Overload,
+    FillingOverload,
 }
 
 /// All faults, with their names for the command line and the report.
-pub(super) const FAULTS: [(Fault, &str); 16] = [
+pub(super) const FAULTS: [(Fault, &str); 18] = [
     (Fault::Kill, "kill"),
     (Fault::Restart, "restart"),
     (Fault::Pause, "stop"),
@@ -53,9 +57,37 @@ pub(super) const FAULTS: [(Fault, &str); 16] = [
     (Fault::Certificates, "certificates"),
     (Fault::JoinAndLeave, "join-and-leave"),
     (Fault::Disconnect, "disconnect"),
+    (Fault::Overload, "overload"),
+    (Fault::FillingOverload, "overload-disk"),
 ];
 
 impl Fault {
+    pub(super) const fn is_overload(self) -> bool {
+        matches!(self, Self::Overload | Self::FillingOverload)
+    }
+
+    /// Returns true if nodes with this setup can have the fault, and keep their data through it.
+    pub(super) const fn applies_to(self, setup: &Setup) -> bool {
+        let has_budgets = setup.memory_bytes_max.is_some();
+        match self {
+            Self::Pause | Self::Disconnect => true,
+            Self::Overload => has_budgets,
+            Self::FillingOverload => has_budgets && setup.is_persistent,
+            Self::Kill | Self::Restart => setup.is_cluster || setup.is_persistent,
+            Self::DiskFull | Self::FullCluster | Self::SlowDisk | Self::DiskFailure => {
+                setup.is_persistent
+            }
+            Self::HungDisk => setup.is_cluster && setup.is_persistent,
+            Self::Partition
+            | Self::OneWayPartition
+            | Self::BadNetwork
+            | Self::ClockStep
+            | Self::NewAddress
+            | Self::Certificates
+            | Self::JoinAndLeave => setup.is_cluster,
+        }
+    }
+
     /// Returns the reason if this fault cannot be injected on this machine.
     pub(super) fn unavailable_reason(self, testbed: &Testbed) -> Option<&String> {
         let mut sites = testbed.sites.iter();
@@ -68,6 +100,7 @@ impl Fault {
             | Self::FullCluster
             | Self::SlowDisk
             | Self::HungDisk
+            | Self::FillingOverload
             | Self::DiskFailure => sites.find_map(|site| site.disk.as_ref().err()),
             _ => None,
         }
@@ -79,6 +112,8 @@ pub(super) struct Injector<'a> {
     pub(super) testbed: &'a mut Testbed,
     pub(super) monitor: &'a Monitor,
     pub(super) rng: &'a mut Rng,
+    /// The names of the loads that an overload may have.
+    pub(super) loads: &'a [String],
     /// How long the fault is held.
     pub(super) duration: Duration,
 }
@@ -88,7 +123,8 @@ impl Injector<'_> {
     pub(super) fn inject(&mut self, fault: Fault) -> Result<String, String> {
         let stops_node =
             matches!(fault, Fault::Kill | Fault::Restart | Fault::NewAddress | Fault::DiskFailure);
-        let site = self.choose_site(|it| it != ANCHOR || !stops_node);
+        let spares_anchor = stops_node && self.testbed.setup.is_cluster;
+        let site = self.choose_site(|it| it != ANCHOR || !spares_anchor);
         let name = self.testbed.member(site).name.clone();
         let detail = match fault {
             Fault::Kill => self.restart(site, Signal::KILL),
@@ -105,6 +141,8 @@ impl Injector<'_> {
             Fault::NewAddress => self.move_node(site),
             Fault::Certificates => return self.renew_certificates(),
             Fault::JoinAndLeave => return self.replace_member(),
+            Fault::Overload => return self.overload(Disks::Unchanged),
+            Fault::FillingOverload => return self.overload(Disks::Filling),
             Fault::FullCluster => {
                 return full_disks::run(self.testbed, self.monitor, self.duration);
             }
@@ -125,6 +163,10 @@ impl Injector<'_> {
         let eligible: Vec<usize> =
             self.testbed.running().into_iter().filter(|it| is_eligible(*it)).collect();
         eligible[self.rng.usize(..eligible.len())]
+    }
+
+    fn overload(&mut self, disks: Disks) -> Result<String, String> {
+        overload::run(self.testbed, self.monitor, self.rng.fork(), self.duration, disks, self.loads)
     }
 
     fn restart(&mut self, site: usize, signal: Signal) -> Result<String, String> {
@@ -251,14 +293,17 @@ impl Injector<'_> {
     /// Shuts down the file system of one or two running nodes, and later restarts them on what
     /// reached the disk. With two, no write can reach a quorum, and no rejected one may survive.
     fn fail_disks(&mut self, site: usize) -> Result<String, String> {
-        let other = self.choose_site(|it| it != ANCHOR && it != site);
-        let sites = &[site, other][..self.rng.usize(1..=2)];
+        let mut sites = vec![site];
+        if self.testbed.setup.is_cluster {
+            sites.push(self.choose_site(|it| it != ANCHOR && it != site));
+            sites.truncate(self.rng.usize(1..=2));
+        }
         self.monitor.state().has_failed_disk = true;
-        for &site in sites {
+        for &site in &sites {
             self.testbed.sites[site].disk.as_ref()?.shut_down()?;
         }
         self.monitor.sleep(self.duration)?;
-        for &site in sites {
+        for &site in &sites {
             self.testbed.stop(self.monitor, site, Some(Signal::KILL))?;
             let disk = self.testbed.sites[site].disk.as_ref()?;
             disk.unmount()?;
@@ -266,7 +311,7 @@ impl Injector<'_> {
         }
         sites.iter().try_for_each(|it| self.testbed.start(self.monitor, *it))?;
         self.monitor.state().has_failed_disk = false;
-        Ok(format!(", on {} of 3 nodes", sites.len()))
+        Ok(format!(", on {} of {} nodes", sites.len(), self.testbed.setup.node_count()))
     }
 
     fn move_node(&mut self, site: usize) -> Result<String, String> {

@@ -1,5 +1,5 @@
-//! The soak test: three real nodes serve all command families for hours while faults are injected
-//! one after another.
+//! The soak test: a real node or cluster serves all command families for hours while faults are
+//! injected one after another.
 //!
 //! ```text
 //! round:    sample ... inject and heal a fault ... the cluster recovers, all writers are served
@@ -9,16 +9,17 @@
 //!
 //! | file | content |
 //! |---|---|
+//! | `setup` | the options of the nodes, drawn from the seed |
 //! | `writer`, `listener` | the clients, which check each reply against a [`crate::key_model`] |
 //! | `queues` | producers and blocking consumers, which account for each job |
 //! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
-//! | `disconnects`, `full_disks` | the faults that have clients of their own |
+//! | `disconnects`, `full_disks`, `overload` | the faults that have clients of their own |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
 //! | `monitor` | state shared between threads |
 //!
-//! A run fails on a wrong reply, an unexpected node exit, a leak, or an expected event that has not
-//! happened after three minutes. Slowness alone does not fail it. It does not start if the
-//! machine cannot inject a selected fault.
+//! A run fails on a wrong reply, an unexpected node exit, a leak, memory beyond the budgets, or an
+//! expected event that has not happened after three minutes. Slowness alone does not fail it. It does
+//! not start if the machine cannot inject a selected fault.
 
 mod certificate;
 mod clock;
@@ -29,8 +30,10 @@ mod full_disks;
 mod growth;
 mod listener;
 mod monitor;
+mod overload;
 mod queues;
 mod samples;
+mod setup;
 mod testbed;
 mod writer;
 
@@ -49,15 +52,16 @@ use rustix::process::Signal;
 use self::faults::{FAULTS, Fault, Injector};
 use self::listener::Listener;
 use self::monitor::Monitor;
+pub use self::overload::LOAD_NAMES;
 use self::queues::Queue;
 use self::samples::{DISK_NOISE_DEFAULT, DISK_NOISE_SMALL, Samples};
+pub use self::setup::Profile;
 use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::cluster::Endpoint;
 use crate::cluster::failover::{CallOutcome, FailoverClient};
 use crate::key_model::Consistency;
 
-const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
 const LISTENER_COUNT: u16 = 2;
 /// The number of consumers of each queue.
@@ -77,14 +81,16 @@ pub struct Options {
     pub check_interval: Duration,
     /// Pause of each writer between its requests.
     pub pause: Duration,
-    /// The random seed for faults and requests. It does not control process timing.
+    /// The random seed for options, faults and requests. It does not control process timing.
     pub seed: u64,
-    /// The faults to inject, from [`fault_names`].
+    /// The faults to inject, from [`fault_names`], if they apply to the nodes.
     pub faults: Vec<String>,
+    /// The loads from which overloads are drawn, from [`LOAD_NAMES`].
+    pub loads: Vec<String>,
     /// The number of jobs that wait in each of three additional queues; 0 for no such queues.
     pub backlog: usize,
-    /// True if the nodes keep their default options, instead of small buffers and frequent repair.
-    pub uses_defaults: bool,
+    /// The source of the nodes' options.
+    pub profile: Profile,
     /// Node options and their values, which override the soak test's defaults.
     pub node_options: Vec<(String, String)>,
     /// The directory for node logs and samples.
@@ -108,24 +114,20 @@ pub fn run(
 ) -> Result<(), String> {
     let monitor = Monitor::new(interrupted);
     let mut rng = Rng::with_seed(options.seed);
-    let disk_noise = if options.uses_defaults { DISK_NOISE_DEFAULT } else { DISK_NOISE_SMALL };
+    let disk_noise =
+        if options.profile == Profile::Defaults { DISK_NOISE_DEFAULT } else { DISK_NOISE_SMALL };
     let samples =
         Samples::new(&options.out.join("samples.tsv"), disk_noise).map_err(|it| it.to_string())?;
     let mut testbed = Testbed::build(options)?;
-    let is_selected = |name: &str| options.faults.iter().any(|it| it == name);
-    let faults: Vec<_> = FAULTS.into_iter().filter(|(_, name)| is_selected(name)).collect();
-    for (fault, name) in &faults {
-        if let Some(reason) = fault.unavailable_reason(&testbed) {
-            return Err(format!(
-                "cannot inject {name}: {reason}; select other faults with --faults"
-            ));
-        }
-    }
-    for _ in 0..NODE_COUNT {
+    print_line(&testbed.setup.describe());
+    let faults = select_faults(options, &testbed)?;
+    for _ in 0..testbed.setup.node_count() {
         testbed.add_node(&monitor)?;
     }
     testbed.wait_healthy(&monitor)?;
-    let writer = |number: u16| Writer::new(number, testbed.endpoints(number.into()), rng.fork());
+    let writer = |number: u16| {
+        Writer::new(number, testbed.endpoints(number.into()), rng.fork(), &testbed.setup)
+    };
     let mut writers: Vec<Writer> = (0..WRITER_COUNT).map(writer).collect();
     let listener =
         |number: u16| Listener::new(number, testbed.endpoints(number.into()), rng.fork());
@@ -136,7 +138,7 @@ pub fn run(
     if options.backlog > 0 {
         queues.extend(Queue::create_all(&monitor, &mut client, options.backlog)?);
     }
-    if options.duration >= growth::DURATION_MIN {
+    if options.profile != Profile::Drawn && options.duration >= growth::DURATION_MIN {
         use_all_slots(&monitor, &mut client)?;
     }
     drop(client);
@@ -158,8 +160,10 @@ pub fn run(
         soak.run_period(&mut writers, &mut listeners)?;
         soak.check_all(&mut writers)?;
     }
-    soak.kill_all()?;
-    soak.check_all(&mut writers)?;
+    if soak.testbed.setup.is_persistent {
+        soak.kill_all()?;
+        soak.check_all(&mut writers)?;
+    }
     soak.report()
 }
 
@@ -261,6 +265,9 @@ impl Soak<'_> {
     fn run_round(&mut self) -> Result<(), String> {
         if self.queue.is_empty() {
             self.queue.clone_from(&self.faults);
+            // No two overloads are alike, so they come more often than the other faults.
+            let overloads = self.faults.iter().filter(|(fault, _)| fault.is_overload());
+            self.queue.extend(overloads.cycle().take(self.faults.len() / 2));
             self.rng.shuffle(&mut self.queue);
         }
         let (fault, name) = self.queue.pop().expect("a fault is possible");
@@ -278,15 +285,22 @@ impl Soak<'_> {
         })?;
         monitor.state().outage = Duration::ZERO;
         monitor.state().scan_time = Duration::ZERO;
+        monitor.state().is_overloaded = fault.is_overload();
         self.log(&format!("{name} ..."));
-        let mut injection =
-            Injector { testbed: &mut self.testbed, monitor, rng: &mut self.rng, duration };
+        let mut injection = Injector {
+            testbed: &mut self.testbed,
+            monitor,
+            rng: &mut self.rng,
+            loads: &self.options.loads,
+            duration,
+        };
         let description = injection.inject(fault).map_err(with_name)?;
         let healed_at = Instant::now();
         self.testbed.wait_healthy(monitor).map_err(with_name)?;
         self.write_to_all_replicas().map_err(with_name)?;
         let healthy_at = Instant::now();
         monitor.wait_for_writers()?;
+        monitor.state().is_overloaded = false;
         monitor.state().round += 1;
         let (outage, recovery) = (monitor.state().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);
@@ -364,16 +378,42 @@ impl Soak<'_> {
             ));
         }
         print_line("");
-        let growth = self.samples.report(print_line)?;
+        // Overloads and restarts leave no trend in which a leak could be seen.
+        let memory = match self.testbed.setup.memory_bytes_max {
+            Some(max) => format!("{} of {} MiB used", self.testbed.peak_bytes >> 20, max >> 20),
+            None => self.samples.report(print_line)?,
+        };
         let names = self.faults.iter().map(|(_, name)| *name);
         let not_run: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
-        let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", state.round);
+        let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {memory}", state.round);
         if !not_run.is_empty() {
             verdict += &format!("; no time for: {}", not_run.join(", "));
         }
         print_line(&verdict);
         Ok(())
     }
+}
+
+/// Returns the requested faults that apply to the nodes. Fails if this machine cannot inject one.
+fn select_faults(
+    options: &Options,
+    testbed: &Testbed,
+) -> Result<Vec<(Fault, &'static str)>, String> {
+    let mut faults = FAULTS.to_vec();
+    faults.retain(|(fault, name)| {
+        options.faults.iter().any(|it| it == name) && fault.applies_to(&testbed.setup)
+    });
+    if faults.is_empty() {
+        return Err("none of the selected faults applies to these nodes".to_owned());
+    }
+    for (fault, name) in &faults {
+        if let Some(reason) = fault.unavailable_reason(testbed) {
+            return Err(format!(
+                "cannot inject {name}: {reason}; select other faults with --faults"
+            ));
+        }
+    }
+    Ok(faults)
 }
 
 /// Gives every slot a leader and a batch. A node keeps state for each such slot, and the writers

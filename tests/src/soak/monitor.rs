@@ -15,7 +15,7 @@ use crate::key_model::Counter;
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
@@ -31,6 +31,8 @@ pub(super) struct State {
     pub(super) is_stopping: bool,
     /// Set while a disk has failed. Its node then rejects writes, and may stop a core.
     pub(super) has_failed_disk: bool,
+    /// Set from the start of an overload until the nodes have recovered. Nodes may then lack memory.
+    pub(super) is_overloaded: bool,
     pub(super) failure: Option<String>,
     pub(super) counters: [Counter; 3],
     /// Numbers of successful requests and received messages, by command family.
@@ -56,6 +58,7 @@ impl Monitor {
             round: 0,
             is_stopping: false,
             has_failed_disk: false,
+            is_overloaded: false,
             failure: None,
             counters: Default::default(),
             succeeded: BTreeMap::new(),
@@ -106,7 +109,9 @@ impl Monitor {
         outcome: CallOutcome,
     ) -> Result<CallOutcome, String> {
         let outcome = match outcome {
-            CallOutcome::Unknown(error) if self.is_disk_failure(&error) => {
+            CallOutcome::Unknown(error)
+                if self.is_disk_failure(&error) || self.is_overload(&error) =>
+            {
                 CallOutcome::Refused(error)
             }
             outcome => outcome,
@@ -134,6 +139,11 @@ impl Monitor {
     /// Returns true if a failed disk explains this error. Such a request must have had no effect.
     fn is_disk_failure(&self, error: &str) -> bool {
         self.state().has_failed_disk && ["MISCONF", "ERR"].iter().any(|it| error.starts_with(it))
+    }
+
+    /// Returns true if an overload explains this error. Such a request must have had no effect.
+    fn is_overload(&self, error: &str) -> bool {
+        self.state().is_overloaded && error.starts_with("OOM")
     }
 
     /// Records that a writer received a successful reply, and has scanned for `scan_time` since its

@@ -2,7 +2,7 @@
 //!
 //! There are four *sites*, each with the resources for one node. One is empty except while a member
 //! is being replaced. The node of the first site, the *anchor*, runs for the whole test, because a
-//! restart would hide its leaks.
+//! restart would hide its leaks. A standalone node has the only site, and is restarted.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -10,28 +10,31 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 use rustix::process::Signal;
+use serde_json::Value as Json;
 
 use super::Options;
 use super::certificate;
 use super::clock::FakeClock;
 use super::disk::Disk;
 use super::monitor::Monitor;
-use crate::cluster::{Endpoint, Member, Spec, alive_count, free_address};
+use super::setup::{Profile, Setup};
+use crate::cluster::{Endpoint, Member, alive_count, free_address};
 use crate::network::Network;
+use crate::process::peak_resident_bytes;
 
 pub(super) const ANCHOR: usize = 0;
 const SITE_COUNT: u8 = 4;
 
 /// The listeners need the events, and the nodes share the CPUs.
 const ARGUMENTS: &str = "--keyspace-events KA --pinned false";
-/// Small buffers and frequent repair ensure that all buffers fill up and tombstones are collected
-/// within minutes.
-const STRESS_ARGUMENTS: &str = "--sync-log 1MiB --change-log 2MiB --repair-interval 10s";
 
 /// The test environment. Field order matters: nodes must be dropped before the resources that they
 /// run on.
 #[derive(Debug)]
 pub(super) struct Testbed {
+    pub(super) setup: Setup,
+    /// The largest resident set that any node has had, in bytes.
+    pub(super) peak_bytes: u64,
     pub(super) sites: Vec<Site>,
     /// The simulated network, or the reason why it is unavailable.
     pub(super) network: Result<Network, String>,
@@ -66,24 +69,29 @@ impl Testbed {
     /// Prepares the sites without starting any node.
     pub(super) fn build(options: &Options) -> Result<Self, String> {
         let root = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let mut network = Network::build(SITE_COUNT, options.seed);
+        let setup = Setup::new(options.profile, options.seed);
+        let (site_count, mut network) = if setup.is_cluster {
+            (SITE_COUNT, Network::build(SITE_COUNT, options.seed))
+        } else {
+            (1, Err("a standalone node has no peers".to_owned()))
+        };
         let mut sites = Vec::new();
-        for index in 0..usize::from(SITE_COUNT) {
+        for index in 0..usize::from(site_count) {
             let directory = root.path().join(index.to_string());
             let mount_point = directory.join("disk");
             std::fs::create_dir_all(&mount_point).map_err(|error| error.to_string())?;
-            let (disk, clock) =
-                (Disk::mount(&mount_point), FakeClock::new(directory.join("clock")));
-            let spec = if options.uses_defaults {
-                Spec::default()
-            } else {
-                Spec::file().with(STRESS_ARGUMENTS)
-            };
-            let spec = spec.with(ARGUMENTS);
+            let (disk, clock) = (
+                Disk::mount(&mount_point, setup.disk_bytes),
+                FakeClock::new(directory.join("clock")),
+            );
+            let spec = setup.spec.clone().with(ARGUMENTS);
             let mut member = Member::new("unnamed", None, mount_point.join("data"), &spec);
-            if options.uses_defaults {
+            if options.profile == Profile::Defaults {
                 member.unset("--request-timeout");
-                member.set("--storage", "file");
+            }
+            if !setup.is_cluster {
+                member.unset("--cluster");
+                member.unset("--bootstrap");
             }
             member.wrapper = clock.as_ref().map(FakeClock::wrapper).unwrap_or_default();
             if let Ok(network) = &mut network {
@@ -96,12 +104,21 @@ impl Testbed {
             member.set("--tls-listen", &tls_address.to_string());
             member.set("--tls-cert", &directory.join("node.pem").to_string_lossy());
             member.set("--tls-key", &directory.join("node.key").to_string_lossy());
-            member.set("--cores", "2");
+            member.set("--cores", &setup.core_count.to_string());
             options.node_options.iter().for_each(|(option, value)| member.set(option, value));
             sites.push(Site { member, disk, clock, directory, tls_address });
         }
         let log_dir = options.out.clone();
-        Ok(Self { sites, network, secret_serial: 0, name_count: 0, log_dir, _directory: root })
+        Ok(Self {
+            setup,
+            peak_bytes: 0,
+            sites,
+            network,
+            secret_serial: 0,
+            name_count: 0,
+            log_dir,
+            _directory: root,
+        })
     }
 
     pub(super) fn member(&mut self, site: usize) -> &mut Member {
@@ -141,9 +158,11 @@ impl Testbed {
         let others: Vec<String> = self.running().into_iter().map(address).collect();
         let secret = format!("secret-{}", self.secret_serial);
         let is_first = self.name_count == 1;
-        let member = self.member(site);
-        member.set("--cluster-secret", &secret);
-        member.set("--bootstrap", &is_first.to_string());
+        let member = &mut self.sites[site].member;
+        if self.setup.is_cluster {
+            member.set("--cluster-secret", &secret);
+            member.set("--bootstrap", &is_first.to_string());
+        }
         if !others.is_empty() {
             member.set("--join", &others.join(","));
         }
@@ -186,7 +205,7 @@ impl Testbed {
         member.wait()
     }
 
-    /// Saves the logs so far. Fails if a node has exited unexpectedly.
+    /// Saves the logs so far. Fails if a node has exited unexpectedly, or has exceeded its budgets.
     pub(super) fn check_nodes(&mut self) -> Result<(), String> {
         for site in self.running() {
             let member = &mut self.sites[site].member;
@@ -194,6 +213,12 @@ impl Testbed {
             if member.program().try_wait().is_some() {
                 let name = member.name.clone();
                 return Err(format!("{name} exited unexpectedly with {}", self.reap(site)));
+            }
+            let peak_bytes = peak_resident_bytes(member.program().id()).unwrap_or(0);
+            self.peak_bytes = self.peak_bytes.max(peak_bytes);
+            if let Some(bytes_max) = self.setup.memory_bytes_max.filter(|it| peak_bytes > *it) {
+                let (name, peak, max) = (&member.name, peak_bytes >> 20, bytes_max >> 20);
+                return Err(format!("{name} has used {peak} MiB, but its budgets allow {max} MiB"));
             }
         }
         Ok(())
@@ -212,18 +237,22 @@ impl Testbed {
         let running = self.running();
         let mut first_epoch = None;
         for site in &running {
-            let member = self.member(*site);
+            let member = &mut self.sites[*site].member;
             let status = member.status();
             let (code, reason) = member.program().http_get("/readyz/writes");
-            let is_healthy = code == 200
-                && status["verdict"] == "ok"
-                && status["migrating_slots"] == 0
+            let is_complete = status["migrating_slots"] == 0
                 && status["recovering_ranges"] == 0
                 && alive_count(&status) == running.len()
                 // The epoch keeps increasing during tombstone garbage collection.
                 && *first_epoch.get_or_insert_with(|| status["epoch"].as_u64())
                     <= status["epoch"].as_u64();
-            if !is_healthy {
+            // The schedule is expected to lose snapshots to faults and to a small disk.
+            let is_expected = |reason: &Json| reason.to_string().contains("scheduled snapshot");
+            let is_ok = status["verdict"] == "ok"
+                || status["reasons"]
+                    .as_array()
+                    .is_some_and(|it| !it.is_empty() && it.iter().all(is_expected));
+            if code != 200 || !is_ok || (self.setup.is_cluster && !is_complete) {
                 return Err(format!("{}: {reason} {status}", member.name));
             }
         }

@@ -14,6 +14,7 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::monitor::Monitor;
+use super::setup::Setup;
 use crate::client::{encode, text};
 use crate::cluster::Endpoint;
 use crate::cluster::failover::{CallOutcome, FailoverClient, connect};
@@ -38,6 +39,8 @@ pub(super) struct Writer {
     number: u16,
     rng: Rng,
     endpoints: Vec<Endpoint>,
+    /// False if keys with an expiry may be evicted, which the models do not allow for.
+    uses_expiry: bool,
     quorum: Keys,
     linearizable: Keys,
     /// The write-once keys written so far, each with the round of its write.
@@ -103,13 +106,14 @@ impl Keys {
 }
 
 impl Writer {
-    pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
+    pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng, setup: &Setup) -> Self {
         let caller = |level| FailoverClient::new(endpoints.clone(), level);
         let strings = KeyModel::new("book", number, QUORUM_KEY_COUNT);
         let all_types = KeyModel::new("model", number, MODEL_KEY_COUNT);
         Self {
             number,
             rng,
+            uses_expiry: !setup.evicts,
             quorum: Keys::new(caller(None), Consistency::Quorum, strings),
             linearizable: Keys::new(
                 caller(Some("linearizable")),
@@ -131,8 +135,8 @@ impl Writer {
             0..100 => self.step_quorum(monitor),
             100..280 => self.step_linearizable(monitor),
             280..310 => self.step_counter(monitor),
-            310..365 => self.step_expiring(monitor),
-            365..390 => self.publish(monitor),
+            310..365 if self.uses_expiry => self.step_expiring(monitor),
+            310..390 => self.publish(monitor),
             390..392 => self.scan(monitor),
             392..396 => {
                 self.abandon_connection();
@@ -201,11 +205,11 @@ impl Writer {
         let (field, number) = (self.rng.u8(..16), self.rng.i64(1..100));
         match (family, choice) {
             (_, 0) => Op::Delete,
-            (_, 1..3) => Op::Expire,
-            (_, 3..6) => Op::Persist,
+            (_, 1..3) if self.uses_expiry => Op::Expire,
+            (_, 1..6) => Op::Persist,
             ("strings", 6..16) => Op::GetSet(value),
             ("strings", 16..20) => Op::SetIfAbsent(value),
-            ("strings", 20..24) => Op::SetExpiring(value),
+            ("strings", 20..24) if self.uses_expiry => Op::SetExpiring(value),
             ("strings", 24..28) => Op::GetDelete,
             ("strings", _) => Op::Append(value),
             ("counters", kind) => Op::Increment(if kind < 16 { -number } else { number }),
