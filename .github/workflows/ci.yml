@@ -17,7 +17,7 @@ jobs:
   # As a newcomer runs it: without root, a cache or other programs.
   quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 15
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup

@@ -112,7 +112,6 @@ fn format_reply(request: &str, reply: &Value) -> String {
 }
 
 #[test]
-#[ignore = "slow"]
 fn nodes_serve_each_others_writes_at_all_levels() {
     check_cross_node_reads(&mut Cluster::start(3, &Spec::memory()));
 }
@@ -302,7 +301,6 @@ fn concurrent_deletions_have_one_winner() {
 /// At `linearizable`, a key expires exactly once: after one client has seen it expire, no other
 /// client sees it.
 #[test]
-#[ignore = "slow"]
 fn key_expires_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients = cluster.connect_all_at("linearizable");

@@ -6,7 +6,6 @@ use gridkv_tests::cluster::{Cluster, Spec};
 
 /// The queues are in different slots, so the node that dies leads some of them.
 #[test]
-#[ignore = "slow"]
 fn waiter_gets_each_element_once_across_failover() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut waiter, mut observer, mut producer] =

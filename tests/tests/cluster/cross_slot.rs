@@ -15,7 +15,6 @@ fn exec(client: &mut Client, lines: &str) -> Value {
 }
 
 #[test]
-#[ignore = "slow"]
 fn atomic_commands_are_refused_across_slots() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
@@ -105,7 +104,6 @@ fn job_exists_before_it_is_announced() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn partly_applied_write_is_unknown() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);

@@ -45,7 +45,6 @@ fn stop_load(load: Load) -> Vec<ClientState> {
 }
 
 #[test]
-#[ignore = "slow"]
 fn killed_node_comes_back_and_catches_up() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let load = start_load(&cluster, [0, 1], seed(0xc1));

@@ -36,7 +36,6 @@ fn holder_sees_each_write_of_other_nodes() {
 /// The request waits in the paused node's socket while the lease expires and a new value is
 /// acknowledged.
 #[test]
-#[ignore = "slow"]
 fn paused_holder_returns_no_stale_value() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--read-leases true"));
     assert_eq!(cluster.members[0].connect().cmd_text("SET k old"), "OK");

@@ -9,7 +9,6 @@ use gridkv_tests::wait_for;
 const BYTES_IN: &str = "gridkv_cluster_link_bytes_in_total";
 
 #[test]
-#[ignore = "slow"]
 fn messages_travel_only_to_nodes_with_subscribers() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut publisher = cluster.members[0].connect();

@@ -3,7 +3,6 @@
 use gridkv_tests::cluster::{Cluster, Spec};
 
 #[test]
-#[ignore = "slow"]
 fn stored_reply_survives_crashes_on_all_nodes() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let mut say = |node: usize, line: &str| cluster.members[node].connect().cmd_text(line);

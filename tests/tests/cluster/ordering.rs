@@ -18,7 +18,6 @@ fn later_write_through_another_node_wins() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn deletion_wins_over_a_write_on_one_replica() {
     let mut cluster = Cluster::start(3, &Spec::file());
     cluster.members[1].kill();

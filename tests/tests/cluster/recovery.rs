@@ -289,7 +289,6 @@ fn snapshot_of_recovering_node_claims_no_slots() {
 /// A flush that finds no keys is skipped, so the deletions that it relies on must be durable by
 /// then.
 #[test]
-#[ignore = "slow"]
 fn flush_of_empty_store_survives_a_crash() {
     let mut cluster = Cluster::start(1, &file_spec("interval:1h").with("--replicas 1"));
     let mut client = cluster.members[0].connect();

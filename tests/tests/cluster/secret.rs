@@ -26,7 +26,6 @@ fn assert_join_refused(cluster: &mut Cluster, secret: &[&str], reason: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn cluster_secret_alone_authenticates_nodes() {
     let mut cluster = with_secret("correct-horse");
     cluster.members[2].connect().cmd_ok("SET key value");

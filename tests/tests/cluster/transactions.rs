@@ -54,7 +54,6 @@ fn transfers_within_a_slot_keep_their_sum() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn multi_key_commands_are_atomic_within_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     cluster.members[0].connect().cmd_ok("SET {t}0 token");

@@ -100,7 +100,6 @@ fn corrupt(directory: &Path, value: &[u8]) -> bool {
 
 /// The store corrupts a file of the second snapshot during upload, but reports success.
 #[test]
-#[ignore = "slow"]
 fn damaged_upload_is_reported_and_removes_nothing() {
     let remote = Remote::new();
     let node = remote.start_node();

@@ -54,7 +54,6 @@ fn check_crashes(options: &str, round_count: usize) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn crash_loses_no_moved_element() {
     check_crashes("--storage file --durability interval:1s", 3);
 }

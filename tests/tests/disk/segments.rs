@@ -79,7 +79,6 @@ fn library_rejects_invalid_segment_sizes() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn writes_above_the_segment_size_are_durable() {
     let (root, data) = temp_path("data");
     let start = |data| ServerProcess::on_disk(data, "--segment 1MiB --cores 2 --shards 2");

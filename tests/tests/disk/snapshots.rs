@@ -36,7 +36,6 @@ fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
 }
 
 #[test]
-#[ignore = "slow"]
 fn snapshot_during_writes_is_point_in_time() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
         let root = tempfile::tempdir().unwrap();

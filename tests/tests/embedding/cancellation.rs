@@ -99,7 +99,6 @@ fn open(directory: &tempfile::TempDir) -> Node {
 }
 
 #[test]
-#[ignore = "slow"]
 fn cancel_safe_calls_leave_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let node = &open(&directory);

@@ -12,7 +12,6 @@ fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn dropped_keyspace_is_empty_immediately() {
     let engine = Engine::builder().cores(2).storage("memory").open().unwrap();
     let (handle, store) = (engine.handle(), engine.handle().blocking());

@@ -64,7 +64,6 @@ fn receipt_is_valid_only_in_its_queue() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn delayed_jobs_do_not_block_ready_ones() {
     let engine = Engine::builder().storage("memory").max_memory(1 << 20, Eviction::Refuse);
     let engine = engine.open().unwrap();

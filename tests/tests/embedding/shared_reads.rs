@@ -82,7 +82,6 @@ fn reader_checks_the_expiry_itself() {
 /// The permissions table has a request for every command. `KEYS` lists the keys that those requests
 /// use.
 #[test]
-#[ignore = "slow"]
 fn every_command_invalidates_the_keys_it_changes() {
     const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
     let table =

@@ -132,7 +132,6 @@ fn invalidations_are_redirected_until_the_target_leaves() {
 /// A client that caches each value until it is invalidated ends up with the last value, however
 /// reads and writes interleave.
 #[test]
-#[ignore = "slow"]
 fn racing_reads_leave_no_stale_value() {
     let node = Node::on_two_cores();
     for key in node.key_per_shard() {

@@ -92,7 +92,6 @@ fn diff_all(diff: impl Fn(&str, &Scenario) -> Vec<String>) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow"]
 fn every_command_matches_the_tables() {
     for shape in SHAPES {
         let node = start(shape);

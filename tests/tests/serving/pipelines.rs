@@ -178,7 +178,6 @@ fn resp3_may_be_enabled_mid_pipeline() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn scan_returns_each_key_once_for_any_count() {
     for shape in SHAPES {
         let node = Node::start(shape);

@@ -21,7 +21,6 @@ fn increment(stream: &TcpStream, reply_count: &AtomicU64) {
 
 /// If an increment were executed without a reply, a client that retries would apply it twice.
 #[test]
-#[ignore = "slow"]
 fn planned_restart_loses_no_reply() {
     let data = tempfile::tempdir().unwrap();
     let start = || ServerProcess::on_disk(data.path(), "");

@@ -15,7 +15,6 @@ fn on_disk(directory: &tempfile::TempDir) -> Node {
 }
 
 #[test]
-#[ignore = "slow"]
 fn script_finds_cold_keys_on_both_cores() {
     let directory = tempfile::tempdir().unwrap();
     let node = on_disk(&directory);
@@ -25,7 +24,6 @@ fn script_finds_cold_keys_on_both_cores() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn scripts_and_transactions_list_keys() {
     for node in Node::of_each_shape() {
         for database in ["SELECT 0", "SELECT 1"] {

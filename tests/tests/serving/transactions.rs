@@ -58,7 +58,6 @@ fn check_transfers(node: &Node) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn transaction_is_isolated() {
     for node in Node::of_each_shape() {
         check_transfers(&node);

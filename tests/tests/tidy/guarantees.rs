@@ -1,6 +1,7 @@
-//! Checks that every guarantee in `GUARANTEES.md` names tests, and that those tests exist.
+//! Checks that every guarantee in `GUARANTEES.md` names tests, that those tests exist, and that
+//! the quick tier covers every section.
 
-use super::{none, root};
+use super::{none, root, test_attributes};
 
 const PAGE: &str = "engine/docs/GUARANTEES.md";
 
@@ -47,4 +48,21 @@ fn each_guarantee_names_a_test_that_exists() {
     }
     assert!(count > 20, "{count} guarantees");
     none("guarantees without a test", &missing);
+}
+
+#[test]
+fn quick_tier_covers_each_section() {
+    let is_quick = |test: &str| {
+        let Some((place, name)) = test.rsplit_once("::") else { return false };
+        let mut attributes =
+            files_of(place, name).into_iter().filter_map(|it| test_attributes(&it, name));
+        // The quick tier does not build the simulator.
+        !place.starts_with("sim::") && attributes.any(|it| !it.contains("#[ignore"))
+    };
+    let page = std::fs::read_to_string(root().join(PAGE)).expect("a text");
+    let sections: Vec<&str> = page.split("\n## ").skip(1).collect();
+    assert!(sections.len() > 5);
+    let uncovered = sections.iter().filter(|section| !section.split('`').any(is_quick));
+    let titles: Vec<String> = uncovered.map(|section| section.lines().take(1).collect()).collect();
+    none("sections that name no test of the quick tier", &titles);
 }

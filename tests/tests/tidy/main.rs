@@ -118,6 +118,14 @@ fn without_tests(text: &str) -> &str {
     text.split_once("mod tests {\n").map_or(text, |(code, _)| code)
 }
 
+/// Returns the attributes that follow `#[test]`, if `file` exists and has a test of this name.
+fn test_attributes(file: &str, name: &str) -> Option<String> {
+    let text = std::fs::read_to_string(root().join(file)).ok()?;
+    let mut tests = text.split("#[test]\n").skip(1).filter_map(|test| test.split_once("fn "));
+    let (attributes, _) = tests.find(|(_, rest)| rest.starts_with(&format!("{name}(")))?;
+    Some(attributes.to_owned())
+}
+
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))

@@ -4,8 +4,8 @@
 
 use std::process::{Command, ExitCode};
 
-/// The quick tier. It leaves out the packages and targets that take longest to build. The arguments
-/// are those of `cargo test`.
+/// The quick tier leaves out the packages and targets that take longest to build, and its arguments
+/// are those of `cargo test`. The slow tier passes its arguments to the tests.
 const TEST: &str = r#"
 if [ "${1:-}" = --full ]; then
     [ $# = 1 ] || { echo "--full takes no further arguments" >&2; exit 2; }
@@ -15,10 +15,18 @@ fi
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 # With transparent huge pages for its allocator, rustc needs about a tenth less CPU time.
 export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
+if [ "${1:-}" = --slow ]; then
+    shift
+    skipped=$(grep -rh --include='*.rs' -A3 '^ *#\[ignore = "needs ' bench cluster engine net storage tests |
+        sed -n 's/^ *fn \([a-z0-9_]*\)().*/--skip \1/p')
+    # A macro of gridkv-bench generates these.
+    skipped="$skipped --skip ::on_valkey::"
+    exec cargo test --workspace --config .cargo/full.toml -- --include-ignored $skipped "$@"
+fi
 cargo test --workspace --exclude gridkv-bench --exclude gridkv-benches --exclude gridkv-model --exclude gridkv-sim \
     --no-default-features --tests "$@"
 echo "Not built in this tier: S3, the simulator, the model, gridkv-bench, examples and doc tests."
-echo "'cargo xtask test --full' runs those and the ignored tests."
+echo "'cargo xtask test --slow' adds those and the slow tests, and needs only Cargo too."
 "#;
 
 const LINT: &str = r#"
@@ -60,7 +68,7 @@ const TASKS: [(&str, &str, &str); 10] = [
     ("spell", "checks the spelling; requires `typos`", r#"typos "$@""#),
     (
         "test",
-        "runs the quick tier of tests; --full runs all, and needs root and other programs",
+        "runs the quick tier; --slow all tests that need only Cargo; --full all, as root",
         TEST,
     ),
     (

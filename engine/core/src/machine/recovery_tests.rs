@@ -154,7 +154,6 @@ fn transactions_on_two_logs_share_their_syncs() {
 
 /// A flush removes the markers of a shard, which the other then seems to lack.
 #[test]
-#[ignore = "slow"]
 fn interrupted_flush_rolls_nothing_back() {
     for count in 0..40 {
         let disks = disks();

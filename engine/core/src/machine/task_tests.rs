@@ -94,7 +94,6 @@ fn stepped_command_is_isolated_from_exclusive_scripts() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn stepped_transaction_is_atomic_across_a_crash() {
     let sets = (0..20).flat_map(|it| ["a", "b"].map(|tag| format!("SET {{{tag}}}{it} v")));
     let sets: Vec<_> = sets.collect();

@@ -482,7 +482,6 @@ fn trio_with_short_steps() -> Trio {
 }
 
 #[test]
-#[ignore = "slow"]
 fn replicas_apply_a_large_batch_in_steps() {
     let mut trio = trio_with_short_steps();
     let counts = |trio: &mut Trio| {

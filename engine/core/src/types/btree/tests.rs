@@ -196,7 +196,6 @@ fn tree_matches_its_model() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn detached_pages_are_all_freed_and_reused() {
     for (seed, kind) in (0..6).zip([Kind::List, Kind::Set, Kind::Stream].into_iter().cycle()) {
         let (rng, rarity) = (&mut Rng::with_seed(seed), [1, 8][seed as usize / 3]);

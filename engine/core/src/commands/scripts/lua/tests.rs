@@ -143,7 +143,6 @@ fn settings_end_with_their_script() {
 /// The time limit is 500 readings of the clock here. Each script does most of its work in one
 /// native call, and would otherwise return nothing.
 #[test]
-#[ignore = "slow"]
 fn time_limit_holds_within_native_calls() {
     let mut shard = shard(Duration::from_micros(100));
     for script in [
