@@ -1,72 +1,81 @@
 #!/usr/bin/env bash
-# Applies each mutant in tests/mutants/ to a checkout of HEAD, and reports the first tier and test that catch it. Fails
-# if a mutant survives the full tier, or does not apply or compile.
+# Applies each mutant in tests/mutants/ to a checkout of HEAD, and runs only the test that its header names. Fails if a
+# mutant survives, does not apply or does not compile, or if its test does not pass without it.
 #
 #   tests/mutants.sh [NAME..]      PART=2/6 selects every sixth mutant, starting with the second
 #
-# A mutant costs up to two builds and two test runs. Of the full tier, only the unit tests, the simulator and the
-# integration tests in `slow_tests` run.
+# The header line is `Test: TARGET NAME`. TARGET is a package's library, such as gridkv-storage, or an integration test,
+# such as disk. NAME includes the modules. Several such lines are tried in order. Some tests need root.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 place=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}/mutants")
 export CARGO_TARGET_DIR=$place/target CARGO_INCREMENTAL=1
+unset TESTED_SERVER
 IFS=/ read -r part part_count <<<"${PART:-1/1}"
 
-names=("$@")
+all=("$@")
 if [ $# = 0 ]; then
-    mapfile -t names < <(basename -s .patch "$root"/tests/mutants/*.patch)
+    mapfile -t all < <(basename -s .patch "$root"/tests/mutants/*.patch)
 fi
-[ -d "$place/tree" ] || git clone --quiet "$root" "$place/tree"
+patches=()
+for ((index = part - 1; index < ${#all[@]}; index += part_count)); do
+    patches+=("$root/tests/mutants/${all[index]}.patch")
+done
+[ ${#patches[@]} -gt 0 ] || { echo "no mutant is selected" >&2; exit 2; }
+git init --quiet "$place/tree"
 cd "$place/tree"
-git fetch --quiet "$root" HEAD
+git fetch --quiet --depth 1 "$root" HEAD
 git checkout --quiet --force --detach FETCH_HEAD
 
-slow_tests=(
-    crash_loses_no_moved_element delayed_jobs_do_not_block_ready_ones every_command_matches_the_tables
-    killed_node_comes_back_and_catches_up multi_key_commands_are_atomic_within_slots
-    nodes_serve_each_others_writes_at_all_levels script_finds_cold_keys_on_both_cores
-    scripts_and_transactions_list_keys stored_reply_survives_crashes_on_all_nodes transaction_is_isolated
-    waiter_gets_each_element_once_across_failover writes_above_the_segment_size_are_durable
-)
-
-# run TIER [OPTION..]. A mutant may cause an endless loop.
-run() {
-    if [ "$1" = quick ]; then
-        timeout 30m cargo xtask test "${@:2}"
-    else
-        # The packages of the mutants, and the simulator.
-        SEEDS=5000 timeout 60m cargo test --config .cargo/full.toml --lib "${@:2}" \
-            --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored &&
-            timeout 30m cargo xtask test "${@:2}" -- --ignored "${slow_tests[@]}"
-    fi
+tests_of() {
+    sed -n 's/^Test: //p' "$@"
 }
 
-# verdict NAME: prints the first tier and test that fail. Fails if there is none.
+# run TARGET NAME [CARGO_OPTION..]
+run() (
+    case $1 in
+    gridkv*) options=(--package "$1" --all-features --lib) ;;
+    *) options=(--workspace --test "$1") ;;
+    esac
+    # Simulations need the optimization and the seeds of the full tier.
+    if [[ $1 == gridkv-sim || $2 == file::crash::* ]]; then
+        options+=(--config .cargo/full.toml)
+        export SEEDS=5000
+    fi
+    # A mutant may cause an endless loop.
+    timeout 30m cargo test "${options[@]}" "${@:3}" -- --include-ignored --exact "$2" </dev/null
+)
+
+# verdict PATCH LOG: prints the test that fails. Fails if there is none.
 verdict() {
-    local tier log test
-    git apply --recount -C1 "$root/tests/mutants/$1.patch" || { echo "DOES NOT APPLY"; return 1; }
-    for tier in quick full; do
-        log=$place/$1.$tier.log
-        run "$tier" --no-run >"$log" 2>&1 || { echo "DOES NOT COMPILE: $log"; return 1; }
-        if ! run "$tier" >"$log" 2>&1; then
-            test=$(sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log" | head -n 1)
-            echo "$tier tier: ${test:-a test crashed or did not end: $log}"
+    local target test
+    git apply --recount -C1 "$1" || { echo "DOES NOT APPLY"; return 1; }
+    while read -r target test; do
+        run "$target" "$test" --no-run >"$2" 2>&1 || { echo "DOES NOT COMPILE: $2"; return 1; }
+        if ! run "$target" "$test" >"$2" 2>&1; then
+            echo "caught by $target $test"
             return 0
         fi
-    done
+    done < <(tests_of "$1")
     echo "SURVIVED"
     return 1
 }
 
-for tier in quick full; do
-    run "$tier" >"$place/$tier.log" 2>&1 || { echo "the $tier tier fails without a mutant: $place/$tier.log" >&2; exit 1; }
-done
+tests=$(tests_of "${patches[@]}" | sort -u)
+while read -r target test; do
+    log=$place/control.log
+    if ! run "$target" "$test" >"$log" 2>&1 || ! grep -q '^test result: ok. 1 passed' "$log"; then
+        tail -n 40 "$log" >&2
+        echo "$target $test does not pass without a mutant" >&2
+        exit 1
+    fi
+done <<<"$tests"
+
 status=0
-for ((index = part - 1; index < ${#names[@]}; index += part_count)); do
-    name=${names[index]}
-    git checkout --quiet --force .
-    result=$(verdict "$name") || status=1
+for patch in "${patches[@]}"; do
+    name=$(basename -s .patch "$patch")
+    result=$(verdict "$patch" "$place/$name.log") || status=1
     echo "$name: $result"
+    git checkout --quiet --force .
 done
-git checkout --quiet --force .
 exit $status

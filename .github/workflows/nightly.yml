@@ -72,4 +72,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      - run: PART=${{ matrix.part }}/6 cargo xtask mutants
+        with:
+          tier: full
+      - run: PART=${{ matrix.part }}/6 as-root cargo xtask mutants

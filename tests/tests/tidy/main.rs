@@ -398,6 +398,35 @@ fn mutant_patches_still_apply() {
     none("patches that do not apply any more", &stale);
 }
 
+/// Returns true if there is a test of this description: a target, and a name with its modules.
+fn is_existing_test(description: &str) -> bool {
+    let Some((target, path)) = description.split_once(' ') else { return false };
+    let folder = match target.strip_prefix("gridkv") {
+        Some("") => "engine/src".to_owned(),
+        Some("-core") => "engine/core/src".to_owned(),
+        Some("-sim") => "tests/sim/src".to_owned(),
+        Some(package) => format!("{}/src", package.trim_start_matches('-')),
+        None => format!("tests/tests/{target}"),
+    };
+    let path = format!("{folder}/{}", path.replace("::", "/"));
+    let (module, name) = path.rsplit_once('/').expect("the path has a folder");
+    let modules = [module, module.trim_end_matches("/tests")];
+    let mut files = modules.iter().flat_map(|it| [format!("{it}.rs"), format!("{it}/mod.rs")]);
+    files.any(|file| test_attributes(&file, name).is_some())
+}
+
+#[test]
+fn each_mutant_names_a_test_that_exists() {
+    let mut patches = BTreeMap::new();
+    files(&root().join("tests/mutants"), "patch", &mut patches);
+    patches.retain(|_, text| {
+        let tests: Vec<&str> =
+            text.lines().filter_map(|line| line.strip_prefix("Test: ")).collect();
+        tests.is_empty() || !tests.into_iter().all(is_existing_test)
+    });
+    none("mutants without a valid line `Test: TARGET NAME`", &Vec::from_iter(patches.into_keys()));
+}
+
 /// The name of a failing test in CI should identify its subject. The full statement belongs in the
 /// doc comment.
 #[test]
