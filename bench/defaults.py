@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """The default options against Valkey with `appendfsync always`, under valkey-benchmark with 50 plain connections.
 
-    bench/defaults.py DIR GRIDKV VALKEY [--chart]     # a directory on the disk under test, and two binaries
+    bench/defaults.py DIR GRIDKV VALKEY [--chart | --short]     # a directory on the disk under test, and two binaries
 
 Three nodes are compared with a primary and two replicas, for which Valkey does not wait. A result is the median of three
 alternating pairs. `--chart` also draws the README's chart. valkey-benchmark must be beside VALKEY.
+`--short` measures only one command, to test this script.
 """
 import datetime
 import math
@@ -108,12 +109,17 @@ def report(results):
     print("| **geometric mean** |", " | ".join(f"{rate:.2f} / {cpu:.2f}" for rate, cpu in means), "|")
     print("\n| per request: bytes written (Valkey's), wake-ups, syncs |", " | ".join(SETUPS), "|\n|---|" + "---|" * len(SETUPS))
     for name, depth in ((name, depth) for name in ("SET", "GET", "LPUSH", "ZADD") for depth in DEPTHS):
+        if name not in COMMANDS:
+            continue
         cells = ("{0:,.0f} ({3:,.0f}), {1:.3f}, {2:.3f}".format(*results[it, depth][name][2:]) for it in SETUPS)
         print(f"| {name}, P{depth} |", " | ".join(cells), "|")
 
 
 def main(directory, gridkv, valkey, *flags):
     valkey, results = Path(shutil.which(valkey) or sys.exit(f"cannot find {valkey}")), {}
+    if "--short" in flags:
+        for name in set(COMMANDS) - {"SET"}:
+            del COMMANDS[name]
     for setup, (size, cores) in SETUPS.items():
         with Cluster(gridkv, size, "file", parent=directory) as cluster:
             sides, benchmark = start(cluster, valkey, cores), valkey.with_name("valkey-benchmark")

@@ -70,6 +70,17 @@ done
 step "soak test"
 # Two minutes are long enough to find wrong replies, but not leaks.
 TESTED_SERVER=$server "$target/debug/soak" --fixed --minutes 2 --fault-every 8s --seed 1
+# This seed draws a standalone node with four cores, a small disk, eviction and scheduled snapshots.
+TESTED_SERVER=$server "$target/debug/soak" --minutes 0.5 --fault-every 2s --seed 19
+
+# The other steps are the short modes of the other nightly jobs. See .github/CONTRIBUTING.md.
+step "the nightly seeds and mutants, briefly"
+# With an example, Cargo selects the same features as for the tests, and reuses their libraries.
+cargo build --workspace --profile test --config .cargo/full.toml --example quickstart --bin sim
+for mode in "" --standalone --schedules; do
+    "$target/debug/sim" --seed 1 $mode 2>&1 | tail -n 5
+done
+tests/mutants.sh 86_replica_ignores_its_promise
 
 step "black-box tests"
 python3 tests/blackbox "$server"

@@ -42,6 +42,9 @@ jobs:
           - name: soak
             tier: full
             run: as-root cargo xtask soak --fixed --minutes 120
+          - name: soak with random options
+            tier: full
+            run: for _ in $(seq 24); do as-root cargo xtask soak --minutes 5 --fault-every 8s; done
           - name: histories
             tier: full
             run: as-root cargo xtask histories

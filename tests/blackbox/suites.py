@@ -29,7 +29,7 @@ SUITES = [
     Suite("full", "backlog", "the same libraries and Laravel with a backlog, a cold cache and a new leader", "apps/backlog",
           ["--setups node --patient", "--setups kill --patient"], BACKLOG),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
-          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache", "--seconds 15 --seed 3 --cluster"], [VALKEY, REDIS]),
+          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache", "--cases 150 --seed 3 --cluster"], [VALKEY, REDIS]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
     Suite("full", "migration", "the migration guide, from Redis, Valkey and a Redis Cluster", "compatibility/migration.py",
@@ -43,6 +43,7 @@ SUITES = [
           needs=["weed", "rclone", "redis-cli", "curl"], isolated=True),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
           ["--check"]),
+    Suite("full", "bench-short", "the list of the measurement scripts, and one of them", "bench_scripts.py", ["--only slots"]),
 
     Suite("nightly", "guarantees-all", "each promise of GUARANTEES.md, in all variants", "guarantees",
           ["--jobs 3"], FAULTS, exclusive=True),
@@ -76,7 +77,7 @@ SUITES = [
     Suite("nightly", "throughput", "BullMQ's throughput, compared with Valkey", "apps/throughput.py",
           [f"{setup} --rounds 1 --jobs 1000" for setup in ("memory", "disk", "durable")], [*NODE, VALKEY], exclusive=True),
     Suite("nightly", "bench", "a short run of each measurement and report script", "bench_scripts.py",
-          needs=[VALKEY, "valkey-cli", "two CPUs, numbered 0 and 1"], exclusive=True),
+          needs=[VALKEY, "valkey-cli", "valkey-benchmark", "two CPUs, numbered 0 and 1"], exclusive=True),
     Suite("nightly", "release", "the checks and artifacts of engine/dist/release.sh", "operations/release.sh",
           needs=["cargo", "cargo-deny", "git", "jq", "dpkg-deb", "buildah", install_release_tools], exclusive=True),
 ]
