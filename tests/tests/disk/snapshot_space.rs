@@ -101,7 +101,8 @@ fn full_disk_gives_up_oldest_snapshots_first() {
     assert!((1..4).contains(&kept.len()) && scheduled.ends_with(&kept), "{kept:?}");
     assert_contains(&node.http_get("/status").1, &["degraded", "were removed early"]);
 
-    let (value, mut number) = ("v".repeat(VALUE_BYTES), 0);
+    // No file is created ahead of need for a value above the segment size, so its write must wait.
+    let (value, mut number) = ("v".repeat(2 << 20), 0);
     while client.call(&["SET", &format!("new:{number}"), &value]) == ok() {
         number += 1;
     }
