@@ -365,14 +365,16 @@ impl Execution {
     fn serve(&mut self, view: &mut View) -> Result<()> {
         let mut wanted = Self::serve_query(view, &mut self.task.exchange())?;
         let mut waiting = Vec::new();
+        let mut loading_bytes = 0;
         while let Some(read) = wanted.pop() {
             let is_local = view.range().contains(read.token);
             let found = if is_local {
-                read.copy(view, &mut self.grant, OnShortage::Wait)
+                read.copy(view, &mut self.grant, OnShortage::Wait, &mut loading_bytes)
             } else {
                 Some(Err(Error::WrongShard))
             };
             let Some(found) = found else {
+                view.store().discard_waits();
                 view.store().wait_for_capacity();
                 waiting.push(read);
                 break;

@@ -365,6 +365,7 @@ impl Execution {
     ) -> Result<(), Failure> {
         let on_shortage = if self.has_run() { OnShortage::Wait } else { OnShortage::Skip };
         let mut waiting_count = 0;
+        let mut loading_bytes = 0;
         for index in 0..wanted.len() {
             if index % PREFETCH_COUNT == 0 {
                 let next = wanted.iter().take(PREFETCH_COUNT);
@@ -380,11 +381,13 @@ impl Execution {
             }
             let found = match read.usage {
                 Usage::Overwrite => Some(Ok(None)),
-                _ => read.copy(shard, &mut self.grant, on_shortage),
+                _ => read.copy(shard, &mut self.grant, on_shortage, &mut loading_bytes),
             };
             let Some(found) = found else {
+                // The loaded records would be dropped before they are copied.
+                shards.discard_waits();
                 match on_shortage {
-                    OnShortage::Wait => _ = shard.store().wait_for_capacity(),
+                    OnShortage::Wait => _ = shards.store(read.token).wait_for_capacity(),
                     OnShortage::Skip => self.defers_copies = true,
                 }
                 wanted.push_front(read);

@@ -74,12 +74,14 @@ impl Read {
     }
 
     /// Copies the record from its shard, and charges `grant` for it. A value that is not needed is not
-    /// loaded. Returns `None` if the request lacks the memory.
+    /// loaded. Returns `None` if the request lacks the memory. `loading_bytes` sums the values that the
+    /// caller's current round of reads is going to load.
     pub(crate) fn copy(
         &self,
         view: &mut View,
         grant: &mut Grant,
         on_shortage: OnShortage,
+        loading_bytes: &mut usize,
     ) -> Option<Found> {
         let overhead_bytes = COPY_OVERHEAD_BYTES + self.key.len();
         let needs_value = self.usage <= Usage::Value;
@@ -90,14 +92,18 @@ impl Read {
             }
             _ => 0,
         };
-        if !grant.cover(overhead_bytes + stored_bytes, on_shortage, view.budget()) {
+        if !grant.cover(*loading_bytes + overhead_bytes + stored_bytes, on_shortage, view.budget())
+        {
             return None;
         }
         let found = if needs_value { self.copy_if_short(view) } else { self.copy_version(view) };
         let (mut record, len) = match found {
             Ok(Some((record, len))) => (Some(record), len),
             Ok(None) => (None, 0),
-            Err(error) => return Some(Err(error)),
+            Err(error) => {
+                *loading_bytes += overhead_bytes + stored_bytes;
+                return Some(Err(error));
+            }
         };
         if !grant.cover(overhead_bytes + len, on_shortage, view.budget()) {
             return None;
