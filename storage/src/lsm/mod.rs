@@ -42,6 +42,7 @@ mod ledger;
 mod loads;
 mod range_scan;
 mod record;
+mod replication;
 mod resident;
 mod scan;
 mod store;

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
-use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
-use super::admission::value_bytes;
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
@@ -23,11 +22,10 @@ use super::threads::{
 use super::{LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, Sample, cache_entry};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
-    LogPosition, LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records,
-    Replicable, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
+    Applied, Entry, Error, Eviction, KeyOrder, KeyRange, Keyspace, Log, LogPosition, LogStats,
+    Lookup, Observer, ReadError, Record, Records, Reporting, Reservation, Reserve, Revocable,
+    Stats, Step, Ticket, Tombstones,
 };
-use crate::memory::check_size;
 
 /// Maximum number of records read for one ticket. The limit is a count because record sizes are
 /// unknown until they are read.
@@ -303,135 +301,6 @@ impl Log for LsmStorage {
     }
 }
 
-impl LsmStorage {
-    fn scan_records(
-        &mut self,
-        from: Token,
-        budget: usize,
-        filter: impl FnMut(&ScannedRecord) -> bool,
-        visit: &mut dyn FnMut(&Mutation<'_>),
-    ) -> Step<Option<Token>> {
-        let (mut records, next) = match self.scan_cached(from, budget) {
-            Step::Done(records) => records,
-            Step::Loading(ticket) => return Step::Loading(ticket),
-        };
-        records.retain(filter);
-        let missing = Self::missing_values(&records);
-        if !missing.is_empty() {
-            let ticket = self.read_all(missing);
-            self.loads.share_blocks(ticket, from.max(self.range.first()));
-            return Step::Loading(ticket);
-        }
-        let mutations = records.iter().filter_map(|it| it.stored.mutation(it.key()));
-        mutations.for_each(|mutation| visit(&mutation));
-        Step::Done(next)
-    }
-}
-
-impl Replicable for LsmStorage {
-    fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
-        let Some(entry) = self.resident.find(token, key) else {
-            return self.cache.find_record(token, key).map_or(Accepted::Unknown, Accepted::Value);
-        };
-        let Some(stored) = &entry.stored else { return Accepted::Nothing };
-        let mutation = stored.mutation(&entry.key).expect("a resident record has its value");
-        match (Record::from_mutation(&mutation), mutation.expires_at) {
-            (Some(record), _) => Accepted::Value(record),
-            (None, Some(expires_at)) => Accepted::Expired(mutation.version, expires_at),
-            (None, None) => Accepted::Deleted(mutation.version),
-        }
-    }
-
-    fn floor(&self) -> Version {
-        self.state.floor
-    }
-
-    fn cleared(&self) -> Version {
-        self.state.cleared
-    }
-
-    fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
-        check_size(&Mutation::new(b"", head, Version::ZERO))?;
-        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
-        let bytes_min = if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN };
-        self.check_space(bytes_min.max(value_bytes(head.unwrap_or_default()) as u64))?;
-        self.pending.heads.insert(key, head.map(fjall::Slice::from));
-        self.append();
-        Ok(())
-    }
-
-    fn take_heads(&mut self) -> Vec<(HeadKey, Vec<u8>)> {
-        self.recovered_heads.as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    fn version_max(&self) -> Version {
-        self.state.version_max
-    }
-
-    fn scan_accepted(
-        &mut self,
-        from: Token,
-        budget: usize,
-        filter: &mut dyn FnMut(Token, Version) -> bool,
-        visit: &mut dyn FnMut(&Mutation<'_>),
-    ) -> Step<Option<Token>> {
-        self.scan_records(from, budget, |it| filter(it.token, it.meta().version), visit)
-    }
-
-    fn scan_owners(
-        &mut self,
-        from: Token,
-        budget: usize,
-        visit: &mut dyn FnMut(&Mutation<'_>),
-    ) -> Step<Option<Token>> {
-        // An owner has no expiry.
-        if self.state.totals.hidden_count == self.state.totals.expiring_hidden_count {
-            return Step::Done(None);
-        }
-        self.scan_records(from, budget, |it| is_owner(it.key()), visit)
-    }
-
-    fn scan_versions(
-        &self,
-        span: TokenRange,
-        budget: usize,
-        visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        let (found, next) = self.scan_blocking(span, budget);
-        found.iter().for_each(|it| visit(it.token, it.meta().version));
-        next
-    }
-
-    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_blocking(TokenRange { first, last }, budget);
-        found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.meta()), None));
-        self.prefetch_blocks(next, budget);
-        next
-    }
-
-    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let (found, next) =
-            self.scan_blocking(TokenRange { first: from, last: Token::MAX }, budget);
-        for record in &found {
-            let meta = record.meta();
-            if !meta.is_value() && meta.version <= through {
-                self.replace(record.token, record.key(), Some(meta), None);
-            }
-        }
-        self.prefetch_blocks(next, budget);
-        next
-    }
-
-    fn rekey(&mut self, token_key: &TokenKey) -> bool {
-        let totals = self.state.totals;
-        if totals.key_count + totals.tombstone_count > 0 || !self.cache.rekey(token_key) {
-            return false;
-        }
-        self.token_key = token_key.clone();
-        true
-    }
-}
-
 impl Keyspace for LsmStorage {
     fn scan(
         &mut self,
@@ -686,7 +555,7 @@ impl LsmStorage {
 
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
-    fn scan_blocking(&self, span: TokenRange, budget: usize) -> ScanPage {
+    pub(super) fn scan_blocking(&self, span: TokenRange, budget: usize) -> ScanPage {
         self.scan_visible(span, budget).unwrap_or_else(|error| {
             self.report_damage(&error);
             (Vec::new(), None)
