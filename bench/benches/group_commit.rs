@@ -28,7 +28,7 @@ use common::NOW;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use gridkv::storage::disk::{Faults, IoPort, SharedSpace, SimulatedDisk, probe};
 use gridkv::storage::file::{FileOptions, FileStorage};
-use gridkv::storage::{DiskOptions, Durability, Error, Options, Storage};
+use gridkv::storage::{DiskOptions, Durability, Error, LossPolicy, Options, Storage};
 use gridkv_cluster::{Instant, Mutation};
 
 const MUTATION_COUNTS: [u64; 3] = [1, 16, 256];
@@ -129,7 +129,7 @@ fn on_disk(directory: &Path) -> Shard {
     let sync_method = probe(directory).expect("the directory supports durable writes").method;
     let io = IoPort::new();
     let disk = DiskOptions {
-        loss: gridkv_storage::LossPolicy::default(),
+        loss: LossPolicy::default(),
         directory: directory.to_owned(),
         io: io.clone(),
         cache_bytes_max: CACHE_BYTES,
