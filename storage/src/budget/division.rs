@@ -9,6 +9,8 @@ const MINIMUM_DIVISOR: u64 = 8;
 /// What a shard has and wants of a budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Claim {
+    /// The size of the budget, as the shard knew it.
+    pub(super) total_bytes: u64,
     pub(super) used_bytes: u64,
     /// The part that it cannot free by evicting.
     pub(super) fixed_bytes: u64,
@@ -19,6 +21,17 @@ pub(super) struct Claim {
     pub(super) access_count: u64,
     /// Its recent evictions or, for a cache, disk reads.
     pub(super) miss_count: u64,
+}
+
+impl Claim {
+    /// Returns the claim for a budget of this size. What a shard wanted of a larger one is void.
+    pub(super) fn within(self, total_bytes: u64) -> Self {
+        if self.total_bytes <= total_bytes {
+            return self;
+        }
+        let fixed_bytes = self.fixed_bytes.min(self.used_bytes);
+        Self { total_bytes, fixed_bytes, wanted_bytes: self.used_bytes, ..self }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -225,7 +225,7 @@ impl Lease {
             // The write may replace as much as it adds.
             self.renew_at = Instant::ZERO;
         }
-        let claim = self.record_claim(store, write_bytes);
+        let claim = self.record_claim(store, total_bytes, write_bytes);
         // A store sizes its buffers and its access history by its limit, and gives at most half of it
         // to its cache.
         let useful_bytes = claim.wanted_bytes.max(cache_bytes.unwrap_or(0)).saturating_mul(2);
@@ -234,7 +234,7 @@ impl Lease {
         store.set_memory_limit(self.memory_bytes_max, self.limits.eviction);
     }
 
-    fn record_claim(&self, store: &dyn Storage, write_bytes: u64) -> Claim {
+    fn record_claim(&self, store: &dyn Storage, total_bytes: u64, write_bytes: u64) -> Claim {
         let (stats, eviction) = (store.stats(), self.limits.eviction);
         let used_bytes = match store.log_stats() {
             // It starts to evict at three quarters of its limit.
@@ -251,6 +251,7 @@ impl Lease {
         };
         let fixed_bytes = used_bytes.saturating_sub(evictable_bytes);
         Claim {
+            total_bytes,
             used_bytes,
             fixed_bytes,
             wanted_bytes: used_bytes + write_bytes + self.credit_bytes,
@@ -292,6 +293,7 @@ impl Lease {
         }
         let share = total_bytes / self.shard_count;
         let claim = Claim {
+            total_bytes: self.limits.cache_bytes.unwrap_or(0),
             used_bytes,
             fixed_bytes: 0,
             wanted_bytes: used_bytes + used_bytes / 8 + share / UNIT_DIVISOR,
@@ -314,7 +316,7 @@ impl Lease {
     fn publish(&self, ledger: &mut Vec<Option<Claim>>, claim: Claim) -> Option<Vec<Claim>> {
         ledger.resize(self.shard_count as usize, None);
         ledger[self.shard] = Some(claim);
-        ledger.iter().copied().collect()
+        ledger.iter().map(|other| other.map(|it| it.within(claim.total_bytes))).collect()
     }
 
     /// Returns the size to which this shard may grow before the others have evicted anything.

@@ -98,3 +98,16 @@ fn restart_evicts_nothing_from_a_large_shard() {
     node.tick();
     assert_eq!(node.shards[0].1.stats().key_count, 200);
 }
+
+#[test]
+fn lower_limit_evicts_nothing_that_fits() {
+    let mut node = Node::new(Eviction::Lru);
+    assert!((0..200).all(|_| node.write(0, 20_000)));
+    for bytes in [100 * TOTAL_BYTES, TOTAL_BYTES] {
+        for (lease, store) in &mut node.shards {
+            lease.configure(store, NodeLimits { memory_bytes: Some(bytes), ..lease.node_limits() });
+            store.tick(Instant::ZERO);
+        }
+    }
+    assert_eq!(node.shards[0].1.stats().key_count, 200);
+}
