@@ -35,9 +35,8 @@ impl<D: Disk> FileStorage<D> {
             Kind::Value | Kind::Delta | Kind::Tombstone | Kind::Expired | Kind::Clear => {}
         }
         let token = self.token_key.token(mutation.key);
-        if kind.has_key()
-            && self.purges.is_void(token, mutation.version, LogLocation::new(job.segment, offset))
-        {
+        let log_location = LogLocation::new(job.segment, offset);
+        if kind.has_key() && self.purges.is_void(token, mutation.version, log_location) {
             return CopyOutcome::Done;
         }
         let key_id = self.key_id(token, mutation.key);
@@ -64,8 +63,7 @@ impl<D: Disk> FileStorage<D> {
             (append.kind, append.mutation) = (Kind::from_mutation(&tombstone), &tombstone);
         } else if meta.is_none() {
             // Without an index entry, the key was deleted, has expired or has moved to other nodes.
-            let was_value = kind.has_expiry();
-            let cutoff = self.now.max(self.expired_through);
+            let (was_value, cutoff) = (kind.has_expiry(), self.now.max(self.expired_through));
             let shadows = mutation.value.is_none() || is_expired(mutation.expires_at, cutoff);
             let origin = if was_value { job.segment } else { record.header.origin };
             if !shadows || job.oldest_other >= origin {

@@ -257,6 +257,7 @@ fn torn_tail_is_truncated_without_damage_report() {
     assert_eq!(fx.recovered.damages, []);
     assert_eq!(fx.stats().damaged_count, 0);
     fx.assert_contents(&model);
+    disk.crash();
     assert_eq!(check_offline(&disk), []);
 }
 
@@ -347,9 +348,9 @@ fn file_of_another_format_is_refused() {
     let (fx, disk, _) = five_segment_log(8);
     let (file, _) = fx.location_of(&key(0));
     disk.crash();
-    HEADER_OFFSETS.into_iter().for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
+    HEADER_OFFSETS.into_iter().for_each(|at| disk.corrupt(file, at + 16, &99_u32.to_le_bytes()));
     let expected =
-        "has format 9, but this version reads formats 3 to 8: use the version that wrote it";
+        "has format 99, but this version reads formats 3 to 9: use the version that wrote it";
     assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 
@@ -417,8 +418,9 @@ fn assert_damage_ends(mut fx: Fixture, disk: &SimulatedDisk, model: &Model) {
     assert_eq!((fx.stats().damaged_file_count, fx.stats().lost_count), (1, 0));
     fx.run_by_deadlines(disk);
     let mut fx = fx.crash(disk);
-    assert_eq!(check_offline(disk), []);
     fx.assert_contents(model);
+    disk.crash();
+    assert_eq!(check_offline(disk), []);
 }
 
 #[test]
