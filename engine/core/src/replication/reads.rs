@@ -16,6 +16,9 @@ use crate::shard::view::dry_run::DryRun;
 
 /// A read of a larger record is not speculative, so that the coordinator accounts for its memory.
 const RECORD_BYTES_MAX: usize = 1 << 10;
+/// A larger record on disk is read at the leader. The coordinator cannot account for it in advance, so
+/// every replica would send a copy for each concurrent request.
+const COLD_RECORD_BYTES_MAX: usize = 256 << 10;
 
 /// A read that has run on the local record.
 pub(super) struct SpeculativeRead {
@@ -37,9 +40,15 @@ impl Replication {
         let token = request.token();
         shards.shard(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
-        if let OpKind::Verify { record: Some(archive), .. } = &kind
-            && self.prefers_leader(archive, level)
-        {
+        let prefers_leader = match &kind {
+            OpKind::Verify { record: Some(archive), .. } => self.prefers_leader(archive, level),
+            OpKind::Read if level == Level::Quorum => {
+                let store = shards.shard(token).store_mut();
+                store.bytes_on_disk(token, request.key()) > COLD_RECORD_BYTES_MAX
+            }
+            _ => false,
+        };
+        if prefers_leader {
             self.coordinator.stats_mut().started += 1;
             return self.start_at_leader(now, request, Path::Read, None);
         }
