@@ -247,6 +247,9 @@ pub trait Request {
     /// Returns its state at this core as the leader.
     fn attempt(&self) -> &Self::Attempt;
 
+    /// Calls [`Attempt::release_resources`] on that state.
+    fn release_resources(&mut self) {}
+
     /// Prefetches the memory that is needed to complete it.
     fn prefetch_buffers(&self) {}
 
@@ -261,6 +264,10 @@ pub trait Attempt: Default {
 
     /// Returns true if plain writes must wait for it, because they have made it start over.
     fn has_restarted(&self) -> bool;
+
+    /// Releases everything for which other commands may wait, because it is about to queue behind
+    /// them. A result must be kept, since its batch may have been committed.
+    fn release_resources(&mut self) {}
 
     /// Returns the [`Host::batch_work`] of its result, once that is known, and otherwise 0.
     fn pending_work(&self) -> usize;

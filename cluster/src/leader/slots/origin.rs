@@ -83,6 +83,8 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     pub(super) fn send_group(&mut self, target: NodeId) {
+        // It may have started here in an earlier term.
+        self.work.origin.requests.front_mut().into_iter().for_each(Request::release_resources);
         let is_local = target == self.local;
         let mut commands = if is_local { Vec::new() } else { self.slots.outbox.buffer() };
         let (mut sent, is_offered) = match self.work.origin.group {

@@ -54,7 +54,7 @@ impl<H: Host> SlotDriver<'_, H> {
             let Some(index) = self.work.groups.iter().position(|it| it.origin == origin) else {
                 return Ok(false);
             };
-            self.work.groups.make_contiguous()[..=index].rotate_right(1);
+            self.work.move_to_front(index);
         }
         let staged = match self.stage_first_command() {
             Ok(staged) => staged,

@@ -195,6 +195,18 @@ impl slots::Attempt for Attempt {
         Some(std::mem::take(&mut execution.output.as_mut()?.as_mut().ok()?.result.1))
     }
 
+    /// Releases the slot, the permit and the memory grant of its task. Unless that has completed, it
+    /// starts over.
+    #[inline]
+    fn release_resources(&mut self) {
+        let Some(suspended) = &mut self.0 else { return };
+        suspended.execution.take_if(|it| it.output.is_none());
+        if let Some(execution) = &mut suspended.execution {
+            execution.task.release_resources();
+            execution.grant = Grant::default();
+        }
+    }
+
     fn has_restarted(&self) -> bool {
         self.0.as_ref().is_some_and(|it| it.has_restarted)
     }

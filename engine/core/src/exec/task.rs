@@ -57,7 +57,7 @@ pub(crate) struct Task<T> {
     work: usize,
     /// The number of times that it may still pause within its current time slice.
     pauses_left: usize,
-    _slot: Option<Rc<()>>,
+    slot: Option<Rc<()>>,
     permit: Option<Rc<()>>,
     budget: WorkBudget,
 }
@@ -97,10 +97,16 @@ impl<T: 'static> Task<T> {
             recorded: RefCell::default(),
             work: 0,
             pauses_left: 0,
-            _slot: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
+            slot: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
             permit: (!is_counted).then(Rc::default),
             budget: view.budget().clone(),
         })
+    }
+
+    /// Releases the slot and the permit of a task that will not run again.
+    pub(super) fn release_resources(&mut self) {
+        drop((self.slot.take(), self.permit.take()));
+        self.budget.on_task_ended();
     }
 
     pub(crate) fn exchange(&self) -> RefMut<'_, Exchange> {

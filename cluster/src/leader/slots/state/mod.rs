@@ -443,6 +443,17 @@ impl<R: Request> SlotRequests<R> {
         }
     }
 
+    /// Lets a group pass the earlier ones, which must then hold nothing that it may wait for.
+    pub(super) fn move_to_front(&mut self, index: usize) {
+        for group in self.groups.range_mut(..index) {
+            group.attempt.release_resources();
+            if group.sender.reply_to == Address::Local {
+                self.origin.requests.front_mut().into_iter().for_each(R::release_resources);
+            }
+        }
+        self.groups.make_contiguous()[..=index].rotate_right(1);
+    }
+
     /// Prepares idle work for use by another slot.
     #[inline]
     pub(super) fn reset(&mut self) {

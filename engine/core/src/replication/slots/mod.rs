@@ -13,7 +13,7 @@ mod host;
 use std::collections::BTreeMap;
 
 use gridkv_cluster::leader::Instance;
-use gridkv_cluster::leader::slots::{Effects, Request};
+use gridkv_cluster::leader::slots::{Attempt as _, Effects, Request};
 use gridkv_cluster::quorum::{Level, OpId};
 use gridkv_cluster::{Instant, Slot, Version};
 
@@ -90,6 +90,10 @@ impl Request for SlotRequest {
 
     fn attempt(&self) -> &Attempt {
         &self.attempt
+    }
+
+    fn release_resources(&mut self) {
+        self.attempt.release_resources();
     }
 
     #[inline]
