@@ -294,11 +294,6 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the limits of one request. Its working memory is that of a single core.
-    pub(crate) fn request_limits(&self) -> RequestLimits {
-        self.request_limits_on(1)
-    }
-
     /// Returns the limits of one request on a node with `core_count` cores.
     pub(crate) fn request_limits_on(&self, core_count: usize) -> RequestLimits {
         let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);

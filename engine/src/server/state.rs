@@ -368,6 +368,11 @@ impl ServerState {
 }
 
 impl crate::config::Config {
+    /// Returns the limits of one request. Its working memory is that of a single core.
+    pub(super) fn request_limits(&self) -> gridkv_core::account::RequestLimits {
+        self.request_limits_on(1)
+    }
+
     /// Returns the maximum size of a value that a client may send.
     pub(super) fn value_bytes_max(&self) -> usize {
         self.max_value.min(self.request_limits().value_bytes_max())
