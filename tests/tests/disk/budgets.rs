@@ -36,7 +36,8 @@ fn concurrent_transactions_share_their_working_memory() {
     assert!(growth < 150, "{growth} MiB for transactions");
     let script = "EVAL_RO local\ts=string.rep('v',4e6)redis.call('mget','a','b')return#s 0";
     let growth = burst(&server, &[script], &Value::Integer(4_000_000));
-    assert!(growth < 150, "{growth} MiB for scripts");
+    // Each waiting script also has an interpreter of at least 1 MiB.
+    assert!(growth < 300, "{growth} MiB for scripts");
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.
