@@ -60,7 +60,7 @@ impl Node {
 }
 
 #[test]
-fn one_shard_can_use_most_of_the_limit() {
+fn shard_can_use_most_of_the_limit() {
     let mut node = Node::new(Eviction::Refuse);
     assert!(!node.write(1, 9 << 20));
     assert!(node.write(0, 2 << 20));

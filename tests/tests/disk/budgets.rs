@@ -48,7 +48,7 @@ fn read_all(client: &mut Client) {
 
 #[test]
 #[ignore = "slow"]
-fn one_database_can_use_most_of_the_cache() {
+fn database_can_use_most_of_the_cache() {
     let (_directory, data) = temp_path("data");
     let server = ServerProcess::on_disk(&data, "--cores 2 --shards 16 --segment 1MiB --cache 8MiB");
     let mut client = server.connect();
@@ -70,7 +70,7 @@ fn one_database_can_use_most_of_the_cache() {
 }
 
 #[test]
-fn one_database_can_use_most_of_the_memory() {
+fn database_can_use_most_of_the_memory() {
     let server = ServerProcess::start(&["--cores", "2", "--shards", "16", "--max-memory", "16MiB"]);
     let (mut client, value) = (server.connect(), "v".repeat(65_000));
     client.cmd_ok("SELECT 1");
