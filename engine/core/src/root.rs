@@ -261,3 +261,16 @@ pub(crate) fn decode_time(bytes: &[u8]) -> Option<WallTime> {
     let millis = u64::from_be_bytes(*bytes.first_chunk()?);
     (millis <= WallTime::MAX.as_millis()).then(|| WallTime::from_millis(millis))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_find_the_size_of_the_pages() {
+        let paging = Paging { page_count: u32::MAX, bytes: 12_345, ..Paging::default() };
+        let root = [&[Kind::List as u8 | PAGED][..], &paging.encode()].concat();
+        assert_eq!(hidden::page_bytes(ValueType::Collection, &root), 12_345);
+        assert_eq!(hidden::page_bytes(ValueType::String, &root), 0);
+    }
+}

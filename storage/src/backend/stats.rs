@@ -21,6 +21,11 @@ pub struct Stats {
     pub payload_bytes: u64,
     /// Memory of records and index, allocator rounding included.
     pub memory_bytes: u64,
+    /// The part of that memory that evicting all keys with an expiry would free, or a little less.
+    /// Only a store without a write-ahead log reports it.
+    pub expiring_bytes: u64,
+    /// The part of that memory that belongs to cleared records, and is being freed.
+    pub cleared_bytes: u64,
     /// Additional physical memory held by the store, in bytes: gaps between records, and free pages
     /// retained for reuse. It does not count against the memory limit.
     pub fragmentation_bytes: u64,
@@ -57,6 +62,8 @@ impl Stats {
         self.tombstone_bytes += other.tombstone_bytes;
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;
+        self.expiring_bytes = self.expiring_bytes.saturating_add(other.expiring_bytes);
+        self.cleared_bytes += other.cleared_bytes;
         self.fragmentation_bytes += other.fragmentation_bytes;
         self.retired_bytes += other.retired_bytes;
         self.hit_count += other.hit_count;

@@ -14,9 +14,10 @@ pub(super) struct Claim {
     pub(super) used_bytes: u64,
     /// The part that it cannot free by evicting.
     pub(super) fixed_bytes: u64,
+    /// With less than this, it rejects writes.
+    pub(super) needed_bytes: u64,
+    /// With less than this, it evicts.
     pub(super) wanted_bytes: u64,
-    /// True if it evicts when it has too little. Otherwise it rejects writes.
-    pub(super) can_evict: bool,
     /// Its recent reads and writes.
     pub(super) access_count: u64,
     /// Its recent evictions or, for a cache, disk reads.
@@ -30,16 +31,19 @@ impl Claim {
             return self;
         }
         let fixed_bytes = self.fixed_bytes.min(self.used_bytes);
-        Self { total_bytes, fixed_bytes, wanted_bytes: self.used_bytes, ..self }
+        let (needed_bytes, wanted_bytes) = (fixed_bytes, self.used_bytes);
+        Self { total_bytes, fixed_bytes, needed_bytes, wanted_bytes, ..self }
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Urgency {
-    /// It would have to reject writes.
+    /// The memory without which a shard rejects writes.
     Essential,
+    /// The further memory of a shard that is in use.
     Active,
-    /// If all shards like it lost all their memory, they would miss less than another one does now.
+    /// The further memory of a shard that is hardly used: if all such shards lost their memory, they
+    /// would miss less than another one does now.
     Idle,
 }
 
@@ -54,18 +58,15 @@ pub(super) fn divide(total_bytes: u64, claims: &[Claim]) -> Vec<u64> {
         return parts.into_iter().map(|part| scale(total_bytes, part, fixed_bytes)).collect();
     }
     let miss_count_max = claims.iter().map(|it| it.miss_count).max().unwrap_or(0);
-    let urgency_of = |claim: &Claim| match claim.can_evict {
-        false => Urgency::Essential,
-        true if claim.access_count * count < miss_count_max => Urgency::Idle,
-        true => Urgency::Active,
+    let demand_of = |claim: &Claim, urgency| match urgency {
+        Urgency::Essential => claim.needed_bytes,
+        Urgency::Active if claim.access_count * count < miss_count_max => 0,
+        Urgency::Active | Urgency::Idle => claim.wanted_bytes,
     };
     for urgency in [Urgency::Essential, Urgency::Active, Urgency::Idle] {
         let raise_to = |level: u64| {
-            parts.iter().zip(claims).map(move |(part, claim)| {
-                let wanted_bytes =
-                    if urgency_of(claim) == urgency { claim.wanted_bytes } else { 0 };
-                wanted_bytes.min(level).max(*part)
-            })
+            let claims = parts.iter().zip(claims);
+            claims.map(move |(part, claim)| demand_of(claim, urgency).min(level).max(*part))
         };
         let level = highest(total_bytes, |level| raise_to(level).sum::<u64>() <= total_bytes);
         parts = raise_to(level).collect();
@@ -98,11 +99,12 @@ mod tests {
     use super::*;
 
     fn evicting(wanted_bytes: u64) -> Claim {
-        Claim { wanted_bytes, can_evict: true, access_count: 10, ..Claim::default() }
+        Claim { wanted_bytes, access_count: 10, ..Claim::default() }
     }
 
     fn fixed(bytes: u64) -> Claim {
-        Claim { fixed_bytes: bytes, wanted_bytes: bytes + 10, ..Claim::default() }
+        let needed_bytes = bytes + 10;
+        Claim { fixed_bytes: bytes, needed_bytes, wanted_bytes: needed_bytes, ..Claim::default() }
     }
 
     #[test]

@@ -5,11 +5,15 @@
 //! before they are applied. It takes the node's lock only when they have used up a *unit*, and
 //! periodically.
 //!
+//! A shard whose part is still in use by others is *owed* memory. Its writes should wait until the
+//! others have evicted enough, which they notice at their next [`Lease::tick`].
+//!
 //! # Invariants
 //!
 //! - Memory that a shard cannot free is not given to another.
-//! - A shard may use memory that another has yet to evict, but at most a quarter of an equal share
-//!   and one write.
+//! - A shard is owed memory once the node exceeds its budget by a quarter of an equal share. The
+//!   writes of a replica cannot wait, so it evicts its own keys instead, from a quarter of the budget on.
+//! - A shard is owed memory only while the others make progress in freeing it.
 //! - No shard has to evict before all have published their claims.
 
 mod division;
@@ -23,13 +27,19 @@ use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation};
 
 use self::division::{Claim, divide, scale};
-use crate::backend::{Eviction, Storage};
+use crate::backend::{Error, Eviction, Storage};
 
 /// A unit is an equal share of the budget divided by this.
 const UNIT_DIVISOR: u64 = 64;
 /// The memory of a record apart from its key and value, rounded up.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval of renewals while memory moves between shards.
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(1);
+/// A shard that has had to return memory expects further demands for this long.
+const TRANSFER_TIME: Duration = Duration::from_millis(200);
+/// A shard stops waiting for its memory if the others have freed none for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The half-life of the counts of accesses and misses.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
@@ -71,13 +81,23 @@ impl RecentCount {
     }
 }
 
-/// The events of a shard, since any fixed time.
+/// What a shard knows and its store does not. Events are counted since any fixed time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Activity {
     /// Its reads, including those of other threads.
     pub read_count: u64,
     /// Its evictions, including those that it has requested from a cluster.
     pub evicted_count: u64,
+    /// The size of the pages that it is about to delete, in bytes.
+    pub orphan_bytes: u64,
+}
+
+/// The progress of the other shards in freeing the memory that they owe.
+#[derive(Clone, Copy)]
+struct Debt {
+    /// The least that they have used together since the debt arose, and since when.
+    used_bytes: u64,
+    since: Instant,
 }
 
 /// One shard's part of a [`MemoryBudget`].
@@ -96,6 +116,16 @@ pub struct Lease {
     accesses: RecentCount,
     evictions: RecentCount,
     disk_reads: RecentCount,
+    orphan_bytes: u64,
+    debt: Option<Debt>,
+    /// True while there is a debt and it is being repaid.
+    is_owed: bool,
+    /// The use in the last claim, and whether the store may have freed some of it since.
+    claimed_bytes: u64,
+    has_deleted: bool,
+    /// Until this time, renewals are frequent and have a timer.
+    transfer_until: Instant,
+    ticked_at: Instant,
     renew_at: Instant,
     decay_at: Instant,
 }
@@ -125,6 +155,13 @@ impl Lease {
             accesses: RecentCount::default(),
             evictions: RecentCount::default(),
             disk_reads: RecentCount::default(),
+            orphan_bytes: 0,
+            debt: None,
+            is_owed: false,
+            claimed_bytes: 0,
+            has_deleted: false,
+            transfer_until: Instant::ZERO,
+            ticked_at: Instant::ZERO,
             renew_at: Instant::ZERO,
             decay_at: Instant::ZERO,
         }
@@ -145,7 +182,7 @@ impl Lease {
         self.limits = limits;
         self.is_on_disk = store.log_stats().is_some();
         if limits.memory_bytes.is_none() {
-            self.memory_bytes_max = None;
+            (self.memory_bytes_max, self.debt, self.is_owed) = (None, None, false);
             self.budget.0.lock().unwrap_or_else(PoisonError::into_inner).records.clear();
             store.set_memory_limit(None, limits.eviction);
         }
@@ -155,29 +192,52 @@ impl Lease {
         self.renew_at = Instant::ZERO;
     }
 
-    /// Borrows memory, if there is any, for mutations that `store` is about to admit or apply, and
-    /// for the `earlier_bytes` of their batch. Takes amortized constant time for each.
+    /// Returns true if writes should wait for memory that other shards are freeing. Otherwise the store
+    /// would reject them, or evict its own keys.
+    #[inline]
+    pub const fn is_owed(&self) -> bool {
+        self.is_owed
+    }
+
+    /// Borrows memory, if there is any, for mutations and for the `earlier_bytes` of their batch. Then
+    /// calls `write`, which admits or applies them. Takes amortized constant time for each mutation.
+    ///
+    /// # Errors
+    ///
+    /// Those of `write`, which is repeated once if it needs more memory than was estimated.
     #[inline(always)]
-    pub fn charge<'a, 'm: 'a>(
+    pub fn write<'a, 'm: 'a, T>(
         &mut self,
         store: &mut dyn Storage,
         mutations: impl Iterator<Item = &'a Mutation<'m>>,
         earlier_bytes: u64,
-    ) {
+        write: impl Fn(&mut dyn Storage) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         if self.memory_bytes_max.is_none() {
-            return;
+            return write(store);
         }
         let mut bytes = earlier_bytes;
         for mutation in mutations {
             // An allocator may round a size up by a quarter.
             let payload = if self.is_on_disk { 0 } else { payload_bytes(mutation) as u64 };
             bytes += RECORD_OVERHEAD_BYTES + payload + payload / 4;
+            self.has_deleted |= mutation.value.is_none();
         }
         self.use_count += u64::from(!self.is_on_disk);
         match self.credit_bytes.checked_sub(bytes) {
             Some(rest) => self.credit_bytes = rest,
             None => self.renew(store, bytes),
         }
+        let result = write(store);
+        let Err(Error::OutOfMemory { needed_bytes, .. }) = result else { return result };
+        let previous_limit = self.memory_bytes_max;
+        self.renew(store, needed_bytes.max(bytes));
+        if self.memory_bytes_max > previous_limit { write(store) } else { result }
+    }
+
+    /// Records that the store has been cleared, so that other shards can use its memory at once.
+    pub const fn on_cleared(&mut self) {
+        self.renew_at = Instant::ZERO;
     }
 
     /// Counts a read of an [accepted](crate::Replicable::accepted) record.
@@ -186,15 +246,26 @@ impl Lease {
         self.use_count += 1;
     }
 
-    /// Returns true if [`Lease::tick`] should be called. It needs no timer of its own, but a shard
-    /// returns memory to the others only then.
+    /// Returns true if [`Lease::tick`] should be called. Ask in every event loop iteration, and at
+    /// least ten times per second, because a shard returns memory to the others only then.
     #[inline]
-    pub fn is_due(&self, now: Instant) -> bool {
+    pub fn is_due(&mut self, store: &dyn Storage, now: Instant) -> bool {
+        // The client of a deletion may write to another shard next.
         now >= self.renew_at
+            || (std::mem::take(&mut self.has_deleted)
+                && self.used_bytes(store) + self.unit_bytes() < self.claimed_bytes)
+    }
+
+    /// Returns the time of the next tick while memory moves to or from this shard.
+    #[inline]
+    pub fn next_tick_at(&self) -> Option<Instant> {
+        (self.is_owed || self.ticked_at < self.transfer_until).then_some(self.renew_at)
     }
 
     /// Follows the demands of the other shards. Takes linear time in their number.
     pub fn tick(&mut self, store: &mut dyn Storage, now: Instant, activity: Activity) {
+        self.ticked_at = now;
+        self.orphan_bytes = if self.is_on_disk { 0 } else { activity.orphan_bytes };
         if now >= self.decay_at {
             self.decay_at = now + HALF_LIFE;
             for recent in [&mut self.accesses, &mut self.evictions, &mut self.disk_reads] {
@@ -207,7 +278,12 @@ impl Lease {
             .update(activity.read_count + self.use_count + log.map_or(0, |it| it.record_count));
         self.evictions.update(activity.evicted_count);
         self.renew(store, 0);
-        self.renew_at = now + RENEWAL_INTERVAL;
+        let is_transferring = self.next_tick_at().is_some();
+        self.renew_at = now + if is_transferring { TRANSFER_INTERVAL } else { RENEWAL_INTERVAL };
+    }
+
+    fn unit_bytes(&self) -> u64 {
+        self.limits.memory_bytes.unwrap_or(0) / self.shard_count / UNIT_DIVISOR
     }
 
     /// Sets the limits of the store, which is about to grow by up to `write_bytes`.
@@ -220,7 +296,7 @@ impl Lease {
         }
         let Some(total_bytes) = self.limits.memory_bytes else { return };
         let share = total_bytes / self.shard_count;
-        self.credit_bytes = share / UNIT_DIVISOR;
+        self.credit_bytes = self.unit_bytes();
         if write_bytes > self.credit_bytes {
             // The write may replace as much as it adds.
             self.renew_at = Instant::ZERO;
@@ -229,42 +305,62 @@ impl Lease {
         // A store sizes its buffers and its access history by its limit, and gives at most half of it
         // to its cache.
         let useful_bytes = claim.wanted_bytes.max(cache_bytes.unwrap_or(0)).saturating_mul(2);
-        let available_bytes = self.borrow_for_records(claim, total_bytes, write_bytes);
-        self.memory_bytes_max = Some(available_bytes.min(useful_bytes.max(share)));
+        let is_evicting_replica = store.charged_bytes().is_some();
+        let tolerance_bytes = if is_evicting_replica { total_bytes / 4 } else { share / 4 };
+        let available_bytes = self.borrow_for_records(claim, write_bytes, tolerance_bytes);
+        let limit = available_bytes.min(useful_bytes.max(share));
+        let has_shrunk = self.memory_bytes_max.is_some_and(|it| limit + self.unit_bytes() < it);
+        if has_shrunk && limit < claim.used_bytes {
+            self.transfer_until = self.ticked_at + TRANSFER_TIME;
+        }
+        self.claimed_bytes = claim.used_bytes;
+        self.memory_bytes_max = Some(limit);
         store.set_memory_limit(self.memory_bytes_max, self.limits.eviction);
     }
 
-    fn record_claim(&self, store: &dyn Storage, total_bytes: u64, write_bytes: u64) -> Claim {
-        let (stats, eviction) = (store.stats(), self.limits.eviction);
-        let used_bytes = match store.log_stats() {
+    /// Returns the limit under which the store would just not have to evict or reject.
+    fn used_bytes(&self, store: &dyn Storage) -> u64 {
+        match store.log_stats() {
             // It starts to evict at three quarters of its limit.
-            Some(log) if eviction != Eviction::Refuse => log.index_bytes * 4 / 3,
+            Some(log) if self.limits.eviction != Eviction::Refuse => log.index_bytes * 4 / 3,
             Some(log) => log.index_bytes,
-            None => store.charged_bytes().unwrap_or(stats.memory_bytes),
-        };
-        let evictable_bytes = match eviction {
+            None => store.charged_bytes().unwrap_or_else(|| store.stats().memory_bytes),
+        }
+    }
+
+    fn record_claim(&self, store: &dyn Storage, total_bytes: u64, write_bytes: u64) -> Claim {
+        let (stats, used_bytes) = (store.stats(), self.used_bytes(store));
+        let evictable_bytes = match self.limits.eviction {
             Eviction::Refuse => 0,
-            _ if eviction.is_volatile() => {
-                scale(used_bytes, stats.expiring_key_count, stats.key_count)
-            }
-            _ => used_bytes,
+            policy if !policy.is_volatile() => used_bytes,
+            // The entries of an index have about the same size.
+            _ if self.is_on_disk => scale(used_bytes, stats.expiring_key_count, stats.key_count),
+            _ => stats.expiring_bytes,
         };
-        let fixed_bytes = used_bytes.saturating_sub(evictable_bytes);
+        let dead_bytes = stats.cleared_bytes.saturating_add(self.orphan_bytes);
+        let fixed_bytes = used_bytes.saturating_sub(evictable_bytes).saturating_sub(dead_bytes);
         Claim {
             total_bytes,
             used_bytes,
             fixed_bytes,
+            needed_bytes: fixed_bytes + write_bytes + self.credit_bytes,
             wanted_bytes: used_bytes + write_bytes + self.credit_bytes,
-            can_evict: eviction != Eviction::Refuse && (evictable_bytes > 0 || fixed_bytes == 0),
             access_count: self.accesses.count,
             miss_count: self.evictions.count,
         }
     }
 
-    /// Publishes a claim, and returns the bytes that the other shards leave to this one.
-    fn borrow_for_records(&mut self, mut claim: Claim, total_bytes: u64, write_bytes: u64) -> u64 {
-        let ledger = &mut self.budget.0.lock().unwrap_or_else(PoisonError::into_inner).records;
-        let Some(claims) = self.publish(ledger, claim) else {
+    /// Publishes a claim, and returns the bytes that the other shards leave to this one. The node may
+    /// exceed its budget by `tolerance_bytes` until they have evicted what they owe.
+    fn borrow_for_records(
+        &mut self,
+        mut claim: Claim,
+        write_bytes: u64,
+        tolerance_bytes: u64,
+    ) -> u64 {
+        let total_bytes = claim.total_bytes;
+        let mut ledgers = self.budget.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(claims) = self.publish(&mut ledgers.records, claim) else {
             self.credit_bytes = 0;
             return claim.wanted_bytes.max(total_bytes / self.shard_count);
         };
@@ -273,12 +369,29 @@ impl Lease {
         if claim.fixed_bytes + write_bytes / 5 * 4 > available_bytes {
             // A write that is going to be rejected must take nothing from the others.
             claim.wanted_bytes -= write_bytes;
+            claim.needed_bytes -= write_bytes;
         }
-        if !claim.can_evict {
-            claim.fixed_bytes = claim.wanted_bytes.min(available_bytes).max(claim.used_bytes);
-        }
-        ledger[self.shard] = Some(claim);
-        available_bytes.min(self.ceiling(total_bytes, &claims).saturating_add(write_bytes))
+        claim.fixed_bytes = claim.needed_bytes.min(available_bytes).max(claim.fixed_bytes);
+        ledgers.records[self.shard] = Some(claim);
+        drop(ledgers);
+
+        let ceiling = self.ceiling(total_bytes.saturating_add(tolerance_bytes), &claims);
+        let granted_bytes = available_bytes.min(ceiling.saturating_add(write_bytes));
+        let others_bytes = claims.iter().map(|it| it.used_bytes).sum::<u64>() - claim.used_bytes;
+        let must_shrink = |(it, part): (&Claim, &u64)| it.used_bytes > it.fixed_bytes.max(*part);
+        let has_debt = granted_bytes < available_bytes.min(claim.wanted_bytes)
+            && claims.iter().zip(&parts).any(must_shrink);
+        self.update_debt(has_debt.then_some(others_bytes));
+        granted_bytes
+    }
+
+    /// Takes the memory use of the other shards if they owe memory to this one.
+    fn update_debt(&mut self, others_bytes: Option<u64>) {
+        self.debt = others_bytes.map(|used_bytes| {
+            let unchanged = self.debt.filter(|debt| debt.used_bytes <= used_bytes);
+            unchanged.unwrap_or(Debt { used_bytes, since: self.ticked_at })
+        });
+        self.is_owed = self.debt.is_some_and(|debt| self.ticked_at < debt.since + SILENCE_MAX);
     }
 
     /// Publishes the claim of the store's cache, and returns its size.
@@ -296,8 +409,8 @@ impl Lease {
             total_bytes: self.limits.cache_bytes.unwrap_or(0),
             used_bytes,
             fixed_bytes: 0,
+            needed_bytes: 0,
             wanted_bytes: used_bytes + used_bytes / 8 + share / UNIT_DIVISOR,
-            can_evict: true,
             access_count: self.accesses.count,
             miss_count: self.disk_reads.count,
         };
@@ -309,7 +422,8 @@ impl Lease {
         let expected_bytes =
             parts[self.shard] + scale(free_bytes, claim.access_count, access_count);
         let available_bytes = parts[self.shard] + free_bytes;
-        expected_bytes.max(share).min(available_bytes).min(self.ceiling(total_bytes, &claims))
+        let ceiling = self.ceiling(total_bytes.saturating_add(share / 4), &claims);
+        expected_bytes.max(share).min(available_bytes).min(ceiling)
     }
 
     /// Returns the claims of all shards, unless one is missing.
@@ -320,9 +434,8 @@ impl Lease {
     }
 
     /// Returns the size to which this shard may grow before the others have evicted anything.
-    fn ceiling(&self, total_bytes: u64, claims: &[Claim]) -> u64 {
+    fn ceiling(&self, tolerated_bytes: u64, claims: &[Claim]) -> u64 {
         let used_bytes: u64 = claims.iter().map(|it| it.used_bytes).sum();
-        let tolerated_bytes = total_bytes.saturating_add(total_bytes / self.shard_count / 4);
         claims[self.shard].used_bytes + tolerated_bytes.saturating_sub(used_bytes)
     }
 }

@@ -12,13 +12,14 @@ const SHARD_COUNT: u16 = 16;
 struct Node {
     shards: Vec<(Lease, MemoryStorage)>,
     write_count: u64,
+    now: Instant,
 }
 
 impl Node {
     fn new(eviction: Eviction) -> Self {
         let store = || MemoryStorage::new(&contract::options(Tombstones::Drop));
         let shards = (0..SHARD_COUNT).map(|_| (Lease::default(), store())).collect();
-        let mut node = Self { shards, write_count: 0 };
+        let mut node = Self { shards, write_count: 0, now: Instant::ZERO };
         node.start(eviction);
         node
     }
@@ -35,21 +36,37 @@ impl Node {
         }
     }
 
-    /// Writes a new key. Returns false if it is rejected.
+    /// Writes a new key without an expiry. Returns false if it is rejected.
     fn write(&mut self, shard: usize, value_bytes: usize) -> bool {
+        self.write_expiring(shard, value_bytes, None)
+    }
+
+    /// Writes a new key like a core, which waits while it is owed memory or the store is busy.
+    fn write_expiring(&mut self, shard: usize, bytes: usize, expires_at: Option<WallTime>) -> bool {
         self.write_count += 1;
-        let (key, value) = (self.write_count.to_string().into_bytes(), vec![0; value_bytes]);
-        let mutation = Mutation::new(&key, Some(&value), contract::version(self.write_count));
-        let (lease, store) = &mut self.shards[shard];
-        lease.charge(store, std::iter::once(&mutation), 0);
+        let (key, value) = (self.write_count.to_string().into_bytes(), vec![0; bytes]);
+        let mutation = Mutation::new(&key, Some(&value), contract::version(self.write_count))
+            .with_expiry(expires_at);
         let token = contract::options(Tombstones::Drop).token_key.token(&key);
-        store.apply(token, &mutation, WallTime::EPOCH).is_ok()
+        loop {
+            let (lease, store) = &mut self.shards[shard];
+            let apply = |store: &mut dyn Storage| store.apply(token, &mutation, WallTime::EPOCH);
+            if !lease.is_owed() {
+                match lease.write(store, std::iter::once(&mutation), 0, apply) {
+                    Err(Error::Busy(_)) => {}
+                    result => return result.is_ok(),
+                }
+            }
+            self.tick();
+        }
     }
 
     fn tick(&mut self) {
+        self.now = self.now + RENEWAL_INTERVAL;
         for (lease, store) in &mut self.shards {
-            lease.tick(store, Instant::ZERO, Activity::default());
-            store.tick(Instant::ZERO);
+            lease.tick(store, self.now, Activity::default());
+            store.tick(self.now);
+            while store.poll_ready().is_some() {}
         }
     }
 
@@ -110,4 +127,61 @@ fn lower_limit_evicts_nothing_that_fits() {
         }
     }
     assert_eq!(node.shards[0].1.stats().key_count, 200);
+}
+
+/// The other shards run only while a write waits for them, like idle cores.
+#[test]
+#[ignore = "slow"]
+fn write_succeeds_while_any_shard_can_evict() {
+    let expiry = Some(WallTime::from_millis(1 << 40));
+    for seed in 0..20 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut node = Node::new(Eviction::VolatileLru);
+        let mut persistent_bytes = 0;
+        for _ in 0..12 {
+            let (shard, bytes) = (rng.usize(..3), 50 << rng.usize(..15));
+            let is_persistent = rng.bool() && persistent_bytes < TOTAL_BYTES / 4;
+            let total_bytes = if is_persistent { 1 << 20 } else { rng.usize(..8 << 20) };
+            persistent_bytes += if is_persistent { 1 << 20 } else { 0 };
+            for _ in 0..(total_bytes / (bytes + 64)).min(5_000) {
+                let expires_at = expiry.filter(|_| !is_persistent);
+                assert!(node.write_expiring(shard, bytes, expires_at), "seed {seed}");
+                assert!(node.percent_of(0..16) <= 130, "seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn new_shard_keeps_its_keys_beside_an_idle_one() {
+    let mut node = Node::new(Eviction::Lru);
+    assert!((0..500).all(|_| node.write(0, 20_000)));
+    assert!((0..20).all(|_| node.write(1, 100_000)));
+    assert_eq!(node.shards[1].1.stats().key_count, 20);
+}
+
+#[test]
+fn debt_of_a_silent_shard_is_not_awaited() {
+    let mut node = Node::new(Eviction::Lru);
+    assert!((0..500).all(|_| node.write(0, 20_000)));
+    while !node.shards[1].0.is_owed() {
+        assert!(node.write(1, 100_000));
+    }
+    let (lease, store) = &mut node.shards[1];
+    lease.tick(store, node.now + SILENCE_MAX / 2, Activity::default());
+    assert!(lease.is_owed());
+    lease.tick(store, node.now + SILENCE_MAX, Activity::default());
+    assert!(!lease.is_owed());
+}
+
+#[test]
+fn cleared_memory_is_available_at_once() {
+    for shard in 0..2 {
+        let mut node = Node::new(Eviction::Refuse);
+        while node.write(0, 400) {}
+        let (lease, store) = &mut node.shards[0];
+        store.clear(contract::version(node.write_count)).unwrap();
+        lease.tick(store, node.now, Activity::default());
+        assert!((0..20).all(|_| node.write(shard, 200_000)));
+    }
 }

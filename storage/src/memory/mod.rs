@@ -532,6 +532,7 @@ impl Keyspace for MemoryStorage {
 
     fn stats(&self) -> Stats {
         let totals = self.table.totals();
+        let slot_bytes = totals.volatile_key_count * Table::slot_bytes();
         Stats {
             key_count: totals.key_count - totals.hidden_count,
             expiring_key_count: totals.expiring_key_count - totals.expiring_hidden_count,
@@ -541,6 +542,8 @@ impl Keyspace for MemoryStorage {
             tombstone_bytes: totals.tombstone_bytes + totals.tombstone_count * Table::slot_bytes(),
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
+            expiring_bytes: totals.volatile_bytes.saturating_add(slot_bytes),
+            cleared_bytes: self.teardowns.iter().map(Teardown::bytes).sum(),
             fragmentation_bytes: self.fragmentation_bytes(),
             retired_bytes: self.retired_bytes(),
             ..self.counters

@@ -146,7 +146,7 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Returns the lease with its store. Single writes are charged to it here, but the caller must
-    /// charge a batch before it is admitted.
+    /// admit a batch through [`Lease::write`].
     #[inline]
     pub fn lease_mut(&mut self) -> (&mut Lease, &mut dyn Storage) {
         (&mut self.consumers.lease, &mut *self.store)
@@ -376,6 +376,7 @@ impl<S> ReplicaStore<S> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
         self.databases().reset(&*self.store);
+        self.consumers.lease.on_cleared();
         self.consumers.notify(StoreEvent::Cleared);
         if let Some(changes) = &mut self.consumers.changes {
             changes.push_cleared(version);

@@ -53,12 +53,11 @@ impl ChangeConsumers {
         store: &mut dyn Storage,
         token: Token,
         mutation: &Mutation<'_>,
-        apply: impl FnOnce(&mut dyn Storage) -> Result<backend::Applied, Error>,
+        apply: impl Fn(&mut dyn Storage) -> Result<backend::Applied, Error>,
     ) -> Result<backend::Applied, Error> {
         self.heads.before_write(store, token, mutation.version)?;
-        self.lease.charge(store, once(mutation), 0);
         self.databases.track(store, once((token, mutation.key)), |store| {
-            let result = apply(store);
+            let result = self.lease.write(store, once(mutation), 0, apply);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
             if has_won {
                 on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);

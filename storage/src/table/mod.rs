@@ -39,7 +39,7 @@ use std::sync::{Arc, atomic as sync};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::{is_hidden, page_bytes};
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use crate::backend::Patch;
@@ -102,6 +102,9 @@ pub(crate) struct Totals {
     pub(crate) expiring_key_count: u64,
     /// The expiring items that also have an [`Item::key_expiry`] and are not hidden.
     pub(crate) volatile_key_count: u64,
+    /// The memory of those items, and the bytes of their pages. The sum wraps around, because a damaged
+    /// root may claim any size.
+    pub(crate) volatile_bytes: u64,
     /// The hidden records among `key_count` and among `expiring_key_count`.
     pub(crate) hidden_count: u64,
     pub(crate) expiring_hidden_count: u64,
@@ -123,10 +126,16 @@ impl Totals {
         let is_tombstone = item.is_tombstone();
         let is_hidden = !is_tombstone && is_hidden(item.key());
         let expires_at = if is_tombstone || is_hidden { None } else { item.expires_at() };
+        let is_volatile = expires_at.is_some() && item.key_expiry().is_some();
+        let volatile_bytes = || {
+            let page_bytes = page_bytes(item.value_type(), item.value().unwrap_or_default());
+            page_bytes.wrapping_add(heap.bytes_of(slot) as u64)
+        };
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
-            volatile_key_count: u64::from(expires_at.is_some() && item.key_expiry().is_some()),
+            volatile_key_count: u64::from(is_volatile),
+            volatile_bytes: if is_volatile { volatile_bytes() } else { 0 },
             hidden_count: u64::from(is_hidden),
             expiring_hidden_count: u64::from(is_hidden && slot.has_expiry()),
             expiry_sum_ms: expires_at.map_or(0, |it| it.as_millis().into()),
@@ -141,6 +150,7 @@ impl Totals {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
         self.volatile_key_count += other.volatile_key_count;
+        self.volatile_bytes = self.volatile_bytes.wrapping_add(other.volatile_bytes);
         self.hidden_count += other.hidden_count;
         self.expiring_hidden_count += other.expiring_hidden_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
@@ -157,6 +167,7 @@ impl Totals {
         self.key_count -= other.key_count;
         self.expiring_key_count -= other.expiring_key_count;
         self.volatile_key_count -= other.volatile_key_count;
+        self.volatile_bytes = self.volatile_bytes.wrapping_sub(other.volatile_bytes);
         self.hidden_count -= other.hidden_count;
         self.expiring_hidden_count -= other.expiring_hidden_count;
         self.expiry_sum_ms -= other.expiry_sum_ms;

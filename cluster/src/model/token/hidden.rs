@@ -25,6 +25,8 @@ pub const OWNER: u8 = b'o';
 pub const OWNER_BYTES_UNIT: usize = 97;
 /// Set in the first byte of the root of a collection that has pages.
 pub const PAGED: u8 = 0x80;
+/// The position at which such a root has the total length of its pages.
+const PAGE_BYTES_OFFSET: usize = 25;
 
 /// The first byte of the name of a lane.
 pub const LANE: u8 = b't';
@@ -47,6 +49,14 @@ pub fn is_owner(key: &[u8]) -> bool {
 #[inline]
 pub fn has_pages(value_type: ValueType, value: &[u8]) -> bool {
     value_type == ValueType::Collection && value.first().is_some_and(|kind| kind & PAGED != 0)
+}
+
+/// Returns the total length of the pages of a client's value, as its root states it.
+#[must_use]
+#[inline]
+pub fn page_bytes(value_type: ValueType, value: &[u8]) -> u64 {
+    let rest = value.get(PAGE_BYTES_OFFSET..).filter(|_| has_pages(value_type, value));
+    rest.and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
 /// Returns true if `key` is reserved for a hidden record.

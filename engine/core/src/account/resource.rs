@@ -12,6 +12,9 @@
 /// | the overdraft of memory | a permit | runs without one |
 /// | log space | log space that is not in a later shard | releases all, and reserves it in order |
 ///
+/// A write may also wait for record memory that other shards [owe](gridkv_storage::budget) to its own.
+/// Their eviction needs none of these resources, and that wait ends if they make no progress.
+///
 /// An exclusive transaction stops the writes of requests that may hold any of these except log space.
 /// It does so only once it has all its locks, and it needs neither a task slot, a permit nor memory.
 /// A node runs one such transaction at a time.

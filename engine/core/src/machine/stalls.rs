@@ -19,7 +19,7 @@ pub enum Awaited {
     /// A key that a transaction has locked.
     #[default]
     Lock,
-    /// A task slot, a permit or working memory.
+    /// A task slot, a permit, working memory, or memory that another shard has borrowed.
     Capacity,
     /// The part of a transaction on another core.
     Core,
@@ -44,7 +44,7 @@ impl Awaited {
         match self {
             Self::Disk => "the disk",
             Self::Lock => "a lock",
-            Self::Capacity => "working memory or a permit",
+            Self::Capacity => "memory or a permit",
             Self::Core => "another core",
         }
     }

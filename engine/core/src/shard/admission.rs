@@ -4,9 +4,10 @@
 //! `XREADGROUP` records pending entries, and a worker's script moves a job to a list of active ones.
 //! As in Valkey, admission therefore depends on the command, and not only on its growth.
 
+use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Mutation, Token};
-use gridkv_storage::Error as StoreError;
 use gridkv_storage::backend::Reservation;
+use gridkv_storage::{Error as StoreError, Storage};
 
 use super::Store;
 use crate::error::{Error, Result};
@@ -45,16 +46,46 @@ impl Store {
         mutations: &[(Token, Mutation<'_>)],
         role: Role,
     ) -> Result<(), StoreError> {
+        let now = self.shard.now;
+        self.admit_with(mutations, role, |store, role| match role {
+            Role::Producer => store.admit(mutations, now),
+            Role::Consumer => store.admit_consumer(mutations, now),
+        })
+    }
+
+    /// Borrows memory for mutations, and calls `admit`. A consumer uses the reserve only if it has to.
+    fn admit_with<T>(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        role: Role,
+        admit: impl Fn(&mut dyn Storage, Role) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         let (lease, store) = self.shard.replica.lease_mut();
-        lease.charge(store, mutations.iter().map(|(_, mutation)| mutation), 0);
-        match store.admit(mutations, self.shard.now) {
+        let mutations = mutations.iter().map(|(_, mutation)| mutation);
+        match lease.write(store, mutations, 0, |store| admit(store, Role::Producer)) {
             Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
                 if role == Role::Consumer =>
             {
-                store.admit_consumer(mutations, self.shard.now)
+                admit(store, Role::Consumer)
             }
             admitted => admitted,
         }
+    }
+
+    /// Makes a write of values wait while other shards free the memory that belongs to this one.
+    #[inline]
+    pub(super) fn await_lent_memory<'a, 'm: 'a>(
+        &mut self,
+        mut mutations: impl Iterator<Item = &'a Mutation<'m>>,
+    ) -> Result<()> {
+        if self.shard.replica.lease().is_owed()
+            && !self.is_blocking
+            && mutations.any(|it| it.value.is_some() && !is_lane(it.key))
+        {
+            gridkv_cluster::probe!(true, "a write waits for lent memory");
+            return Err(self.wait_for_capacity());
+        }
+        Ok(())
     }
 
     /// Checks that mutations can be applied now. Fails like [`Self::apply`].
@@ -63,6 +94,7 @@ impl Store {
             return Ok(());
         }
         self.shard.check_writable()?;
+        self.await_lent_memory(mutations.iter().map(|(_, mutation)| mutation))?;
         let admitted = self.admit_to_store(mutations, role);
         self.on_admission(admitted, mutations.len())
     }
@@ -87,16 +119,11 @@ impl Store {
             return Ok(Reservation::default());
         }
         self.shard.check_writable()?;
-        let (lease, store) = self.shard.replica.lease_mut();
-        lease.charge(store, mutations.iter().map(|(_, mutation)| mutation), 0);
-        let reserved = match store.reserve(mutations, false, self.shard.now) {
-            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
-                if role == Role::Consumer =>
-            {
-                store.reserve(mutations, true, self.shard.now)
-            }
-            reserved => reserved,
-        };
+        self.await_lent_memory(mutations.iter().map(|(_, mutation)| mutation))?;
+        let now = self.shard.now;
+        let reserved = self.admit_with(mutations, role, |store, role| {
+            store.reserve(mutations, role == Role::Consumer, now)
+        });
         self.on_admission(reserved, mutations.len())
     }
 

@@ -22,7 +22,8 @@ impl Shard {
     /// Lets the store handle completed disk operations and start new ones.
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
-        if self.replica.lease().is_due(now) {
+        let (lease, store) = self.replica.lease_mut();
+        if lease.is_due(store, now) {
             self.renew_lease(now);
         }
         self.replica.store_mut().tick(now);
@@ -47,6 +48,7 @@ impl Shard {
             .into_iter()
             .chain(self.pauses.next_tick_at(&self.budget))
             .chain(self.markers.next_tick_at())
+            .chain(self.replica.lease().next_tick_at())
             .min()
     }
 
@@ -242,6 +244,11 @@ impl Pauses {
         let ticket = Ticket(FIRST_CAPACITY_TICKET + self.issued_count);
         self.capacity_tickets.push(ticket);
         ticket
+    }
+
+    /// Has the calls that wait for capacity retried in the next tick.
+    pub(super) const fn on_capacity(&mut self) {
+        self.retry_at = Instant::ZERO;
     }
 
     fn has_new_capacity(&self, budget: &WorkBudget) -> bool {

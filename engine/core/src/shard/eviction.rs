@@ -1,11 +1,11 @@
 //! A shard's part in eviction from a cluster. See `replication/eviction.rs`.
 
+use gridkv_cluster::model::token::hidden::page_bytes;
 use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Eviction, Record, RemovalCause};
 
 use super::Shard;
 use crate::pubsub::events::Event;
-use crate::root::Paging;
 
 /// The key that lists the named keyspaces. A cluster never evicts it, which would drop them all.
 pub const KEYSPACES_KEY: &str = "gridkv:keyspaces";
@@ -65,7 +65,7 @@ impl Shard {
         let mutation @ Mutation { key, version, .. } =
             self.replica.store_mut().victim(self.now, excluded)?;
         let record = Record::from_mutation(&mutation)?;
-        let page_bytes = Paging::of(record).map_or(0, |it| it.bytes.min(u32::MAX.into()));
+        let page_bytes = page_bytes(record.value_type, record.value).min(u32::MAX.into());
         let bytes = (key.len() + record.value.len()) as u64 + RECORD_OVERHEAD_BYTES + page_bytes;
         Some(Victim {
             key: key.to_vec(),

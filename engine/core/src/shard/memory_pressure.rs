@@ -39,9 +39,14 @@ impl Shard {
         let activity = Activity {
             read_count: stats.hit_count + stats.miss_count,
             evicted_count: stats.evicted_count,
+            orphan_bytes: self.owners.orphan_bytes(),
         };
         let (lease, store) = self.replica.lease_mut();
+        let was_owed = lease.is_owed();
         lease.tick(store, now, activity);
+        if was_owed && !lease.is_owed() {
+            self.pauses.on_capacity();
+        }
     }
 
     /// Returns true if tombstones take a tenth of the memory that values leave, or are very many.

@@ -123,6 +123,7 @@ impl Store {
             self.shard.check_writable()?;
             self.load_if_unknown(key)?;
         }
+        self.await_lent_memory(std::iter::once(&mutation))?;
         mutation.version = self.shard.clock.tick(self.shard.now);
         match self.shard.replica.apply(key.token, &mutation, self.shard.now) {
             Ok(Applied::Won { replaced }) => {

@@ -225,12 +225,10 @@ impl Store {
     ) -> Result<i64, RecordError> {
         let now = self.shard.now;
         let (lease, store) = self.shard.replica.lease_mut();
-        lease.charge(
-            store,
-            part.iter().map(|(_, mutation)| mutation),
-            earlier.try_into().unwrap_or(0),
-        );
-        let admitted = store.admit_growth(part, earlier, is_consumer, now);
+        let mutations = part.iter().map(|(_, mutation)| mutation);
+        let admitted = lease.write(store, mutations, earlier.try_into().unwrap_or(0), |store| {
+            store.admit_growth(part, earlier, is_consumer, now)
+        });
         admitted.map_err(|error| self.on_replica_error(error))
     }
 

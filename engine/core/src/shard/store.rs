@@ -100,7 +100,7 @@ impl Store {
         self.missing.need_pause()
     }
 
-    /// Makes the call wait until a task slot, a permit or working memory may have been released.
+    /// Makes the call wait until a task slot, a permit or memory may have been released.
     pub(crate) const fn wait_for_capacity(&mut self) -> Error {
         self.missing.needs_capacity = true;
         self.missing.is_waiting = true;

@@ -286,10 +286,10 @@ impl MemoryStorage {
         }
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         let bytes_min = needed_bytes + sketch_bytes + protected_bytes;
-        let count = self.candidate_count();
-        self.eviction != Eviction::Refuse
-            && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
-            && (count > protected_count || !self.teardowns.is_empty() || self.waiters.pause > 0)
+        let can_evict = self.eviction != Eviction::Refuse
+            && (self.candidate_count() > protected_count || self.waiters.pause > 0);
+        self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
+            && (can_evict || !self.teardowns.is_empty())
     }
 
     /// Returns the number of records that the policy may evict.
