@@ -103,7 +103,8 @@ pub trait Records {
     }
 
     /// Returns the size of the key and value of a record that is on disk, in bytes, without reading
-    /// it. With the default, 0, a request for a very long value may time out while it is read.
+    /// it. Requests reserve that much memory before they load it. With the default, 0, they load any
+    /// number of long values at once, and may time out meanwhile.
     fn bytes_on_disk(&self, _token: Token, _key: &[u8]) -> usize {
         0
     }
@@ -248,8 +249,8 @@ pub trait Records {
 
     /// Starts reading the record of a key after a lookup returned [`Lookup::OnDisk`] or
     /// [`Lookup::Unknown`]. From the time the ticket is ready until it is released, lookups of the
-    /// key are served from memory. The exception is a record that was relocated during the read,
-    /// for which lookups return [`Lookup::OnDisk`] again.
+    /// key are served from memory. They may return [`Lookup::OnDisk`] instead if the record was
+    /// relocated during the read, or if it was unknown and its value is long. Another load then follows.
     fn load(&mut self, token: Token, key: &[u8]) -> Ticket {
         self.load_all(&[(token, key)])
     }

@@ -143,8 +143,11 @@ fn retry<T>(store: &mut dyn Storage, mut attempt: impl FnMut(&mut dyn Storage) -
 /// Looks up a key. If it has to be loaded first, it stays pinned until the store is dropped.
 fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> {
     if store.accepted(token_of(key), key) == Accepted::Unknown {
-        let ticket = store.load(token_of(key), key);
-        wait_for(store, ticket);
+        // The first load may omit a long value.
+        for _ in 0..2 {
+            let ticket = store.load(token_of(key), key);
+            wait_for(store, ticket);
+        }
     }
     store.get(token_of(key), key, now)
 }

@@ -22,7 +22,8 @@
 //!
 //! No in-memory structure grows with the number of keys, so only the disk knows whether a key
 //! exists. Until its record has been read, a lookup of a key that was not used recently returns
-//! `Lookup::Unknown`, and a write to it returns [`Error::Busy`].
+//! `Lookup::Unknown`, and a write to it returns [`Error::Busy`]. That read omits a long value, which only
+//! a second load fetches, so a caller can reserve the memory first and a write does not need it.
 //!
 //! # Batches
 //!
@@ -71,7 +72,7 @@ use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
 use self::trees::{DiskUsage, Trees};
-use self::undo::Undo;
+use self::undo::{ReplacedValue, Undo};
 use crate::backend::{
     Applied, DataLoss, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition,
     LogStats, Observer, Options, ReadError, Records as _, RemovalCause, Reservations, Stats,
@@ -86,6 +87,8 @@ use crate::registry::{Backend, OpenError, Retention};
 const RECORD_CACHE_DIVISOR: u64 = 4;
 /// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
 const RESIDENT_BYTES_MAX: u64 = 32 << 20;
+/// The first load of a key includes a value of up to this length.
+const SHORT_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Shares of the memory limit, as divisors.
 const RESIDENT_DIVISOR: u64 = 4;
 const BLOCK_CACHE_DIVISOR: u64 = 8;
@@ -176,6 +179,8 @@ struct PendingBatch {
     batch: Box<fjall::OwnedWriteBatch>,
     /// A job that must run before the batch.
     clear_job: Option<Job>,
+    /// The values that the writer must save before the batch.
+    replaced: Vec<ReplacedValue>,
     /// Kept apart from `batch`, which a clear discards.
     heads: BTreeMap<HeadKey, Option<fjall::Slice>>,
     write_count: u64,
@@ -509,7 +514,8 @@ impl LsmStorage {
         let share = self.memory_bytes_max.unwrap_or(u64::MAX) / MEMTABLE_DIVISOR;
         let memtable_bytes_max = share.max(MEMTABLE_BYTES_MIN);
         let through = self.appended;
-        self.writer.send(Job::Write { batch: pending.batch, through, sync, memtable_bytes_max });
+        let (batch, replaced) = (pending.batch, pending.replaced);
+        self.writer.send(Job::Write { batch, replaced, through, sync, memtable_bytes_max });
     }
 
     /// Blocks until all writes are durable, except for an open batch.
@@ -620,6 +626,7 @@ impl PendingBatch {
         Self {
             batch,
             clear_job: None,
+            replaced: Vec::new(),
             heads: BTreeMap::new(),
             write_count: 0,
             bytes: 0,

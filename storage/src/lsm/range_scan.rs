@@ -183,7 +183,7 @@ impl Query {
 
     /// Returns the metadata of a key's record if it has a value and has not been cleared.
     fn lookup(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<RecordMeta>> {
-        let stored = trees.read(&tree_key(&self.token_key, self.token_key.token(key), key))?;
+        let stored = trees.read(&tree_key(&self.token_key, self.token_key.token(key), key), 0)?;
         let meta = stored.map(|stored| stored.meta(key.len()));
         Ok(meta.filter(|meta| meta.is_value() && meta.version > self.cleared_through))
     }

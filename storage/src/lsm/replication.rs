@@ -26,7 +26,7 @@ impl LsmStorage {
         records.retain(filter);
         let missing = Self::missing_values(&records);
         if !missing.is_empty() {
-            let ticket = self.read_all(missing);
+            let ticket = self.read_all(missing, usize::MAX);
             self.loads.share_blocks(ticket, from.max(self.range.first()));
             return Step::Loading(ticket);
         }
@@ -42,7 +42,9 @@ impl Replicable for LsmStorage {
             return self.cache.find_record(token, key).map_or(Accepted::Unknown, Accepted::Value);
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
-        let mutation = stored.mutation(&entry.key).expect("a resident record has its value");
+        let Some(mutation) = stored.mutation(&entry.key) else {
+            return Accepted::OnDisk(stored.meta(key.len()).version);
+        };
         match (Record::from_mutation(&mutation), mutation.expires_at) {
             (Some(record), _) => Accepted::Value(record),
             (None, Some(expires_at)) => Accepted::Expired(mutation.version, expires_at),

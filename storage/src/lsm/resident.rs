@@ -38,6 +38,11 @@ impl Entry {
         self.stored.as_ref()?.mutation(&self.key)
     }
 
+    /// Returns true if the record has a value that has not been read.
+    pub(super) fn lacks_value(&self) -> bool {
+        self.stored.is_some() && self.mutation().is_none()
+    }
+
     /// Returns true if the key is unpinned and the tree, complete up to `flushed`, has its writes.
     fn is_unused(&self, flushed: LogPosition) -> bool {
         self.pin_count == 0 && self.written_at <= flushed
@@ -115,7 +120,7 @@ impl ResidentSet {
     }
 
     /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is
-    /// already resident.
+    /// already resident, unless it adds the value.
     pub(super) fn pin(
         &mut self,
         token: Token,
@@ -126,7 +131,9 @@ impl ResidentSet {
         let is_resident = self.find(token, key).is_some();
         let (entry, bytes) = self.entry(token, key);
         entry.pin_count += count;
-        if !is_resident {
+        let adds_value =
+            entry.lacks_value() && stored.as_ref().is_some_and(|it| it.value.is_some());
+        if !is_resident || adds_value {
             *bytes -= entry.bytes();
             entry.stored = stored;
             *bytes += entry.bytes();

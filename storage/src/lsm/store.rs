@@ -19,7 +19,9 @@ use super::threads::{
     CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
     ReadRequest,
 };
-use super::{LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, Sample, cache_entry};
+use super::{
+    LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, SHORT_VALUE_BYTES_MAX, Sample, cache_entry,
+};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, KeyOrder, KeyRange, Keyspace, Log, LogPosition, LogStats,
@@ -55,6 +57,10 @@ impl Records for LsmStorage {
         }
         let meta = self.known_meta(token, key).expect("the key is loaded");
         let is_live = meta.is_some_and(|meta| meta.is_live(now));
+        if is_live && self.resident.find(token, key).is_some_and(ResidentEntry::lacks_value) {
+            // The lookup is counted when it is retried after the read.
+            return Lookup::OnDisk;
+        }
         self.counters.hit_count += u64::from(is_live);
         self.counters.miss_count += u64::from(!is_live);
         if let Some(meta) = meta.filter(RecordMeta::is_value)
@@ -76,6 +82,14 @@ impl Records for LsmStorage {
             Some(_) => Lookup::Absent,
             None => Lookup::Unknown,
         }
+    }
+
+    fn expiry_on_disk(&self, token: Token, key: &[u8]) -> Option<Option<WallTime>> {
+        Some(self.known_meta(token, key)??.expires_at)
+    }
+
+    fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {
+        self.known_meta(token, key).flatten().map_or(0, |meta| meta.payload_bytes() as usize)
     }
 
     fn apply(
@@ -148,7 +162,10 @@ impl Records for LsmStorage {
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
-        self.cache.share(token, key)
+        match self.resident.find(token, key) {
+            Some(entry) => entry.stored.as_ref()?.value.clone().map(Bytes::from_owner),
+            None => self.cache.share(token, key),
+        }
     }
 
     fn offer(&mut self, buffer: Option<Bytes>) {
@@ -162,12 +179,12 @@ impl Records for LsmStorage {
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
         let are_pages = keys.iter().all(|(_, key)| is_hidden(key));
         let count = if are_pages { LOADED_PAGE_COUNT_MAX } else { LOADED_COUNT_MAX };
-        let keys = keys.iter().take(count);
-        self.read_all(keys.map(|(token, key)| (*token, Box::from(*key))).collect())
+        let keys = keys.iter().take(count).map(|(token, key)| (*token, Box::from(*key)));
+        self.read_all(keys.collect(), SHORT_VALUE_BYTES_MAX)
     }
 
     fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
-        let read = self.trees.read(&record::tree_key(&self.token_key, token, key));
+        let read = self.trees.read(&record::tree_key(&self.token_key, token, key), usize::MAX);
         let stored = read.map_err(|error| self.report_read_error(&error))?;
         self.log_counters.read_count += 1;
         self.pin(token, key, stored, 1);
@@ -396,7 +413,7 @@ impl Keyspace for LsmStorage {
         let is_written = entry.written_at > LogPosition::default();
         let idle_max = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
         let idle = if is_written { Duration::ZERO } else { idle_max };
-        matches!(lookup(entry, now), Lookup::Found(_)).then_some(idle)
+        (lookup(entry, now) != Lookup::Absent).then_some(idle)
     }
 
     fn frequency(&self, token: Token) -> Option<u8> {
@@ -487,11 +504,14 @@ impl LsmStorage {
     }
 
     /// Starts reading the keys that are not being read yet, and returns a ticket for all of them.
-    pub(super) fn read_all(&mut self, keys: Vec<LoadKey>) -> Ticket {
+    /// A value above `first_bytes_max` is read only if its record is already resident.
+    pub(super) fn read_all(&mut self, keys: Vec<LoadKey>, first_bytes_max: usize) -> Ticket {
         let (ticket, unread) = self.loads.wait_for_keys(keys);
         for (token, key) in unread {
             let tree_key = record::tree_key(&self.token_key, token, &key);
-            let request = ReadRequest::Record { token, key, tree_key };
+            let is_second = self.resident.find(token, &key).is_some_and(ResidentEntry::lacks_value);
+            let value_bytes_max = if is_second { usize::MAX } else { first_bytes_max };
+            let request = ReadRequest::Record { token, key, tree_key, value_bytes_max };
             self.readers.send(request, &self.trees, &self.replies);
         }
         ticket
@@ -571,7 +591,12 @@ impl LsmStorage {
 }
 
 fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
-    match entry.mutation().as_ref().and_then(Record::from_mutation) {
+    let Some(stored) = &entry.stored else { return Lookup::Absent };
+    let Some(mutation) = stored.mutation(&entry.key) else {
+        let is_live = stored.meta(entry.key.len()).is_live(now);
+        return if is_live { Lookup::OnDisk } else { Lookup::Absent };
+    };
+    match Record::from_mutation(&mutation) {
         Some(record) if record.expires_at.is_none_or(|at| at > now) => Lookup::Found(record),
         _ => Lookup::Absent,
     }

@@ -499,3 +499,37 @@ fn lost_batches_are_reported_until_accepted() {
         assert_eq!(key_count, kept_count);
     }
 }
+
+/// Returns a store whose key `long` has a value that is only on disk, and that value.
+fn create_with_long_value() -> (TempDir, Box<dyn Storage>, Vec<u8>) {
+    let ((directory, mut store), value) = (create(), vec![7; SHORT_VALUE_BYTES_MAX + 1]);
+    set(&mut *store, b"long", &value, 1);
+    wait_until_durable(&mut *store);
+    drop(store);
+    let store = open(&directory, Tombstones::Drop);
+    (directory, store, value)
+}
+
+#[test]
+fn long_value_is_read_after_its_size() {
+    let (_directory, mut store, value) = create_with_long_value();
+    let token = token_of(b"long");
+    let ticket = store.load(token, b"long");
+    contract::wait_for(&mut *store, ticket);
+    assert_eq!(store.get(token, b"long", START), Lookup::OnDisk);
+    assert_eq!(store.bytes_on_disk(token, b"long"), 4 + value.len());
+    assert_eq!(value_of(&mut *store, b"long", START), Some(value));
+    assert_eq!(store.stats().hit_count, 1);
+}
+
+#[test]
+fn rollback_restores_a_value_that_was_never_loaded() {
+    let (directory, mut store, value) = create_with_long_value();
+    store.set_revocable(Some(crate::backend::Revocable::ALL));
+    set(&mut *store, b"long", b"short", 2);
+    wait_until_durable(&mut *store);
+    drop(store);
+    let mut store = open(&directory, Tombstones::Drop);
+    store.roll_back(version(2).timestamp..=version(2).timestamp).unwrap();
+    assert_eq!(value_of(&mut *store, b"long", START), Some(value));
+}

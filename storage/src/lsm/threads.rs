@@ -25,6 +25,7 @@ use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
 use super::trees::{DiskUsage, Trees};
+use super::undo::ReplacedValue;
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -86,6 +87,7 @@ pub(super) enum Job {
     /// exceed `memtable_bytes_max`, they are flushed before the next batch.
     Write {
         batch: Box<OwnedWriteBatch>,
+        replaced: Vec<ReplacedValue>,
         through: LogPosition,
         sync: SyncPolicy,
         memtable_bytes_max: u64,
@@ -98,8 +100,8 @@ pub(super) enum Job {
 
 /// A request to a reader thread.
 pub(super) enum ReadRequest {
-    /// Reads the record of a key, including its value.
-    Record { token: Token, key: Box<[u8]>, tree_key: Vec<u8> },
+    /// Reads the record of a key. See [`Trees::read`].
+    Record { token: Token, key: Box<[u8]>, tree_key: Vec<u8>, value_bytes_max: usize },
     /// Fetches the blocks of `count` records, starting at a token, into the cache.
     Blocks { from: Token, count: usize, ticket: Option<Ticket> },
     /// Lists keys in lexicographic order.
@@ -232,8 +234,9 @@ impl WriterState {
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {
         match job {
-            Job::Write { mut batch, through, sync, memtable_bytes_max } => {
+            Job::Write { mut batch, replaced, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
+                replaced.iter().try_for_each(|it| it.save(&self.trees))?;
                 let (mode, kind) = match sync {
                     SyncPolicy::Now => (PersistMode::SyncData, WriteKind::DurableJob),
                     SyncPolicy::Within(_) | SyncPolicy::Deferred => {
@@ -341,8 +344,9 @@ impl Readers {
 
 fn execute_read(trees: &Trees, request: ReadRequest) -> Completion {
     match request {
-        ReadRequest::Record { token, key, tree_key } => {
-            Completion::Read { token, key, result: catch_panic(|| trees.read(&tree_key)) }
+        ReadRequest::Record { token, key, tree_key, value_bytes_max } => {
+            let result = catch_panic(|| trees.read(&tree_key, value_bytes_max));
+            Completion::Read { token, key, result }
         }
         ReadRequest::Blocks { from, count, ticket } => {
             let from = from.0.to_be_bytes().to_vec();

@@ -195,19 +195,27 @@ impl Trees {
         Ok(())
     }
 
-    /// Reads the record of a key, including its value.
-    pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<StoredRecord>> {
+    /// Reads the record of a key. Its value is included unless it is longer than `value_bytes_max`.
+    pub(super) fn read(
+        &self,
+        tree_key: &[u8],
+        value_bytes_max: usize,
+    ) -> fjall::Result<Option<StoredRecord>> {
         let (_, key) = split_tree_key(tree_key).ok_or(DecodeError)?;
         let Some(record) = self.records.get(tree_key)? else { return Ok(None) };
         let stored = StoredRecord::decode(record, key)?;
-        if !stored.meta(key.len()).is_separated() {
+        let needs_value = |stored: &StoredRecord| {
+            let meta = stored.meta(key.len());
+            meta.is_separated() && meta.value_len <= Some(value_bytes_max)
+        };
+        if !needs_value(&stored) {
             return Ok(Some(stored));
         }
         // The writer may replace the record at any time, so read it and its value from a snapshot.
         let snapshot = self.database.snapshot();
         let Some(record) = snapshot.get(&self.records, tree_key)? else { return Ok(None) };
         let mut stored = StoredRecord::decode(record, key)?;
-        if stored.meta(key.len()).is_separated() {
+        if needs_value(&stored) {
             stored.value = Some(snapshot.get(&self.values, tree_key)?.ok_or(DecodeError)?);
         }
         Ok(Some(stored))

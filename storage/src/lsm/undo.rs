@@ -1,5 +1,5 @@
 //! The records that [revocable](Revocable) writes have replaced. The tree `undo` has each under the
-//! timestamp of that write, from the same batch.
+//! timestamp of that write, from the same batch or from just before it.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -29,6 +29,22 @@ impl Undo {
     }
 }
 
+/// A long value that a revocable write has replaced without loading it.
+pub(super) struct ReplacedValue {
+    key: Box<[u8]>,
+    tree_key: Vec<u8>,
+    replaced_at: Timestamp,
+}
+
+impl ReplacedValue {
+    /// Copies the record into the tree `undo`. The batch of the write must follow.
+    pub(super) fn save(&self, trees: &Trees) -> fjall::Result<()> {
+        let stored = trees.read(&self.tree_key, usize::MAX)?.ok_or(DecodeError)?;
+        let old = mutation::encode(&stored.mutation(&self.key).ok_or(DecodeError)?);
+        trees.undo.insert(self.replaced_at.0.to_be_bytes(), &old[..])
+    }
+}
+
 impl LsmStorage {
     /// Returns the position up to which the writes are durable and will not be rolled back.
     pub(super) fn stable(&self) -> LogPosition {
@@ -40,7 +56,15 @@ impl LsmStorage {
         if self.undo.revocable.is_none() {
             return;
         }
+        self.undo.timestamps.push_back(write.version.timestamp);
         let old = match self.resident.find(token, write.key) {
+            Some(entry) if entry.lacks_value() => {
+                return self.pending.replaced.push(ReplacedValue {
+                    key: write.key.into(),
+                    tree_key: record::tree_key(&self.token_key, token, write.key),
+                    replaced_at: write.version.timestamp,
+                });
+            }
             Some(entry) => entry.mutation(),
             None => self.cache.find_record(token, write.key).map(|it| it.mutation(write.key)),
         };
@@ -52,7 +76,6 @@ impl LsmStorage {
             write.version.timestamp.0.to_be_bytes(),
             &old[..],
         );
-        self.undo.timestamps.push_back(write.version.timestamp);
     }
 
     /// Drops the saved records that are no longer needed, with the next batch.
@@ -79,7 +102,7 @@ impl LsmStorage {
                 Some(meta) => meta,
                 None => {
                     let stored =
-                        self.trees.read(&record::tree_key(&self.token_key, token, old.key))?;
+                        self.trees.read(&record::tree_key(&self.token_key, token, old.key), 0)?;
                     stored.map(|it| it.meta(old.key.len()))
                 }
             };
