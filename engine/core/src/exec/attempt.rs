@@ -58,7 +58,18 @@ pub(crate) trait Work {
 
 /// The state of a request between its retries.
 #[derive(Default)]
-pub(crate) struct Attempt(Option<Box<Suspended>>);
+pub(crate) struct Attempt {
+    suspended: Option<Box<Suspended>>,
+    /// Never set together with `suspended`, because a task has a grant of its own.
+    inline_writes: Option<Box<InlineWrites>>,
+}
+
+/// The working memory for what an inline attempt adds to a leader's batch.
+#[derive(Default)]
+struct InlineWrites {
+    grant: Grant,
+    bytes: usize,
+}
 
 #[derive(Default)]
 struct Suspended {
@@ -103,24 +114,53 @@ struct Validation {
 
 impl Attempt {
     fn execution(&self) -> Option<&Execution> {
-        self.0.as_ref()?.execution.as_ref()
+        self.suspended.as_ref()?.execution.as_ref()
     }
 
     /// Returns the state of a request whose inline attempt on `shard` has just had to wait.
     pub(crate) fn after_wait(view: &mut View) -> Self {
+        view.store().defer_large_loads();
         let has_missed_page = view.is_in_batch() && view.batch.has_missed_page;
-        Self((view.store().missing.needs_task || has_missed_page).then(Box::default))
+        let needs_task = view.store().missing.needs_task || has_missed_page;
+        Self { suspended: needs_task.then(Box::default), inline_writes: None }
+    }
+
+    /// Charges for the writes of a command in a leader's batch, which stay in memory until that is
+    /// committed. Returns false if it must undo them and wait.
+    #[inline]
+    pub(crate) fn charge_writes(&mut self, view: &mut View, bytes: usize) -> bool {
+        let allowance_bytes = view.budget().limits().get().working.allowance_bytes;
+        if bytes <= allowance_bytes || self.suspended.is_some() {
+            self.inline_writes = None;
+            return true;
+        }
+        self.inline_writes.get_or_insert_default().bytes = bytes;
+        self.has_memory(view)
+    }
+
+    /// Returns false, and makes the call wait, while the memory for its last writes is lacking.
+    #[inline]
+    pub(crate) fn has_memory(&mut self, view: &mut View) -> bool {
+        let Some(writes) = &mut self.inline_writes else { return true };
+        let is_covered = writes.grant.cover(writes.bytes, OnShortage::Wait, view.budget());
+        if is_covered {
+            writes.grant.stop_waiting();
+        } else {
+            gridkv_cluster::probe!(true, "a batch waits for memory");
+            view.store().wait_for_capacity();
+        }
+        is_covered
     }
 
     /// Lets the next step start a [`SteppedBatch`]. The caller must then keep its invariants while
     /// [`Attempt::is_committing`].
     pub(crate) fn allow_commit_in_steps(&mut self, is_allowed: bool) {
-        self.0.iter_mut().for_each(|it| it.may_commit_in_steps = is_allowed);
+        self.suspended.iter_mut().for_each(|it| it.may_commit_in_steps = is_allowed);
     }
 
     /// Returns true if some, but not all, of its writes are applied.
     pub(crate) fn is_committing(&self) -> bool {
-        self.0.as_ref().and_then(|it| it.batch.as_ref()).is_some_and(|it| !it.is_complete())
+        self.suspended.as_ref().and_then(|it| it.batch.as_ref()).is_some_and(|it| !it.is_complete())
     }
 
     /// Runs the next step of a task that has started, which needs no arguments. Returns true if the
@@ -129,7 +169,7 @@ impl Attempt {
     /// A request with many arguments takes many steps, so it must not be decoded for each.
     #[inline]
     pub(crate) fn resume(&mut self, shards: &mut Shards, token: Token) -> bool {
-        self.0.as_mut().is_some_and(|it| it.resume(shards.by_token(token)))
+        self.suspended.as_mut().is_some_and(|it| it.resume(shards.by_token(token)))
     }
 
     /// Runs the request on the shard of `token`, or its next step. The last step applies the writes
@@ -144,7 +184,7 @@ impl Attempt {
         work: &mut (impl Work + ?Sized),
         out: &mut Vec<u8>,
     ) -> Result<PartOutcome> {
-        if let Some(suspended) = &mut self.0 {
+        if let Some(suspended) = &mut self.suspended {
             return suspended.run(shards, token, work, out);
         }
         let view = shards.by_token(token);
@@ -153,14 +193,16 @@ impl Attempt {
         let part = work.run_inline(shards, out);
         let view = shards.by_token(token);
         view.slice.end();
-        *self = Self::after_wait(view);
+        if let next @ Self { suspended: Some(_), .. } = Self::after_wait(view) {
+            *self = next;
+        }
         Ok(part)
     }
 }
 
 impl slots::Attempt for Attempt {
     fn is_suspended(&self) -> bool {
-        self.0.is_some()
+        self.suspended.is_some()
     }
 
     fn pending_work(&self) -> usize {
@@ -191,7 +233,8 @@ impl slots::Attempt for Attempt {
 
     #[inline]
     fn take_reply(&mut self) -> Option<Vec<u8>> {
-        let execution = self.0.as_mut()?.execution.as_mut().filter(|it| it.reply_id.is_some())?;
+        let execution =
+            self.suspended.as_mut()?.execution.as_mut().filter(|it| it.reply_id.is_some())?;
         Some(std::mem::take(&mut execution.output.as_mut()?.as_mut().ok()?.result.1))
     }
 
@@ -199,7 +242,8 @@ impl slots::Attempt for Attempt {
     /// starts over.
     #[inline]
     fn release_resources(&mut self) {
-        let Some(suspended) = &mut self.0 else { return };
+        self.inline_writes = None;
+        let Some(suspended) = &mut self.suspended else { return };
         suspended.execution.take_if(|it| it.output.is_none());
         if let Some(execution) = &mut suspended.execution {
             execution.task.release_resources();
@@ -208,7 +252,7 @@ impl slots::Attempt for Attempt {
     }
 
     fn has_restarted(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| it.has_restarted)
+        self.suspended.as_ref().is_some_and(|it| it.has_restarted)
     }
 }
 
@@ -378,7 +422,7 @@ impl Execution {
         let mut wanted = Self::serve_query(view, &mut self.task.exchange())?;
         let mut waiting = Vec::new();
         let mut loading_bytes = 0;
-        while let Some(read) = wanted.pop() {
+        while let Some(mut read) = wanted.pop() {
             let is_local = view.range().contains(read.token);
             let found = if is_local {
                 read.copy(view, &mut self.grant, OnShortage::Wait, &mut loading_bytes)

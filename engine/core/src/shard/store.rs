@@ -213,6 +213,29 @@ impl Store {
         tickets.into_iter().map(|ticket| Wait { shard: self.shard.index, ticket }).collect()
     }
 
+    /// Has the current inline attempt repeated as a task if it waits for a large record. A task loads
+    /// the record only once it has the working memory, and keeps that until its writes are applied.
+    #[inline]
+    pub(crate) fn defer_large_loads(&mut self) {
+        if !self.missing.records.is_empty() {
+            self.withdraw_large_loads();
+        }
+    }
+
+    #[cold]
+    fn withdraw_large_loads(&mut self) {
+        // A request may need the old and the new value.
+        let bytes_max = self.shard.budget.limits().get().working.allowance_bytes / 2;
+        let (store, missing) = (self.shard.replica.store(), &mut self.missing);
+        let count = missing.records.len();
+        missing.records.retain(|(token, key)| store.bytes_on_disk(*token, key) <= bytes_max);
+        if missing.records.len() < count {
+            gridkv_cluster::probe!(true, "a task loads a large record");
+            missing.needs_task = true;
+            missing.is_paused |= missing.records.is_empty() && missing.tickets.is_empty();
+        }
+    }
+
     /// Returns the size of the largest record that the current call waits for, if that is known.
     #[inline]
     pub(crate) fn awaited_bytes(&self) -> usize {

@@ -374,7 +374,7 @@ impl Execution {
             }
             // A task copies the rest, because only a task may wait for memory.
             self.defers_copies |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
-            let Some(read) = wanted.pop_front().filter(|_| !self.defers_copies) else { break };
+            let Some(mut read) = wanted.pop_front().filter(|_| !self.defers_copies) else { break };
             let shard = shards.by_token(read.token);
             if !is_hidden(&read.key) {
                 self.copied_at = self.copied_at.max(shard.now());

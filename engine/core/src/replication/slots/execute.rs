@@ -42,10 +42,15 @@ impl SlotHost<'_> {
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
         let attempt = if step.is_first { attempt } else { &mut Attempt::default() };
-        let has_failed = command(self.shards, attempt);
+        let earlier_bytes = view.write_set_bytes();
+        let has_failed = attempt.has_memory(view) && command(self.shards, attempt);
 
         let view = self.shards.by_token(self.slot.first());
-        let must_wait = step.is_lookahead || view.batch.has_missed || view.store().must_retry();
+        let written_bytes = view.write_set_bytes().saturating_sub(earlier_bytes);
+        let must_wait = step.is_lookahead
+            || view.batch.has_missed
+            || view.store().must_retry()
+            || !attempt.charge_writes(view, written_bytes);
         let checked = view.take_write_set_error();
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         view.end_savepoint(savepoint, keeps_writes);

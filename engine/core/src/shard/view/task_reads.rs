@@ -45,6 +45,8 @@ pub(crate) struct Read {
     pub(crate) key: Vec<u8>,
     pub(crate) token: Token,
     pub(crate) usage: Usage,
+    /// The size of the record on disk, once it is known. A store may have to read to tell it again.
+    stored_bytes: usize,
 }
 
 /// The result of a [`Read`]. The value is empty unless it was requested.
@@ -66,7 +68,7 @@ impl From<Record<'_>> for OwnedRecord {
 
 impl Read {
     pub(crate) fn new(key: Key<'_>, usage: Usage) -> Self {
-        Self { key: key.bytes.to_vec(), token: key.token, usage }
+        Self { key: key.bytes.to_vec(), token: key.token, usage, stored_bytes: 0 }
     }
 
     pub(crate) fn key(&self) -> Key<'_> {
@@ -77,7 +79,7 @@ impl Read {
     /// loaded. Returns `None` if the request lacks the memory. `loading_bytes` sums the values that the
     /// caller's current round of reads is going to load.
     pub(crate) fn copy(
-        &self,
+        &mut self,
         view: &mut View,
         grant: &mut Grant,
         on_shortage: OnShortage,
@@ -86,12 +88,13 @@ impl Read {
         let overhead_bytes = COPY_OVERHEAD_BYTES + self.key.len();
         let needs_value = self.usage <= Usage::Value;
         // Loading a value is wasted if it cannot be kept. Pages are small.
-        let stored_bytes = match view.shard() {
-            Some(shard) if needs_value && shard.has_log && !is_hidden(&self.key) => {
-                shard.replica.store().bytes_on_disk(self.token, &self.key)
-            }
-            _ => 0,
-        };
+        if let Some(shard) = view.shard().filter(|it| it.has_log && needs_value)
+            && !is_hidden(&self.key)
+        {
+            let bytes = shard.replica.store().bytes_on_disk(self.token, &self.key);
+            self.stored_bytes = self.stored_bytes.max(bytes);
+        }
+        let stored_bytes = self.stored_bytes;
         if !grant.cover(*loading_bytes + overhead_bytes + stored_bytes, on_shortage, view.budget())
         {
             return None;
