@@ -33,6 +33,7 @@ const CONFIG: Config = Config {
     has_read_leases: true,
     op_count_max: 32,
     op_bytes_max: 4 << 10,
+    reply_bytes_max: crate::quorum::REPLY_BYTES_MAX,
 };
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
@@ -198,6 +199,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
         let context = Context {
             slot_status: &|_| status,
             started_at: WallTime::EPOCH,
+            reply_bytes_max: crate::quorum::REPLY_BYTES_MAX,
             view: &view,
             replica_state: source.pick(&[Serving, Serving, Frozen, Empty]),
             is_recovered: &|_| false,

@@ -48,8 +48,8 @@ pub use self::coordinator::{
 };
 pub use self::op::{ClientId, Level, OpError, OpId, OpKind, Outcome};
 pub use self::replica::{
-    Applied, Busy, Context, Hold, PLAIN_BYTES_MAX, RecordError, RecordStore, ReplicaState,
-    Response, SlotStatus, admit_anti_entropy, serve,
+    Applied, Busy, Context, Hold, PLAIN_BYTES_MAX, REPLY_BYTES_MAX, RecordError, RecordStore,
+    ReplicaState, Response, SlotStatus, admit_anti_entropy, serve,
 };
 pub use self::round::Round;
 pub use self::thresholds::QuorumConfig;

@@ -14,6 +14,9 @@ use crate::wire::message::{
 /// The size of the longest value of a plain request, in bytes. Longer ones go through the slot's
 /// leader, which sends them in pieces and reports its progress.
 pub const PLAIN_BYTES_MAX: usize = 8 << 20;
+/// The size of the longest value that a node should send for a plain read, in bytes. The coordinator
+/// cannot reserve memory for a reply, whereas a leader reads a long value within its budget.
+pub const REPLY_BYTES_MAX: usize = 128 << 10;
 
 /// The store operations that a replica needs.
 ///
@@ -104,6 +107,8 @@ pub struct Context<'a> {
     /// The wall time at which this process started serving. Any data that the node has lost was
     /// written earlier. Ignored in the state [`ReplicaState::Serving`].
     pub started_at: WallTime,
+    /// For a longer value, the reply to a plain read is [`ReplyKind::Long`].
+    pub reply_bytes_max: usize,
 }
 
 /// The part of a slot's consensus state that affects plain requests for one key.
@@ -200,7 +205,7 @@ pub fn serve(
         Response { reply, record: None, hold: Hold::Appended }
     };
     let result = match kind {
-        Kind::Read => read(store, context, (id, PLAIN_BYTES_MAX), token, mutation),
+        Kind::Read => read(store, context, (id, context.reply_bytes_max), token, mutation),
         Kind::ReadLong => read(store, context, (id, usize::MAX), token, mutation),
         // Acknowledged writes below the fence are already here or will arrive through anti-entropy.
         Kind::Repair | Kind::Write if version <= fence => {

@@ -181,7 +181,7 @@ pub enum ReplyKind {
         /// The version of the record, or zero.
         version: Version,
     },
-    /// Like [`ReplyKind::Found`], for a value above [`PLAIN_BYTES_MAX`](crate::quorum::PLAIN_BYTES_MAX).
+    /// Like [`ReplyKind::Found`], for a value above [`REPLY_BYTES_MAX`](crate::quorum::REPLY_BYTES_MAX).
     /// The accompanying mutation has only its version.
     Long {
         /// The key's version in the replica's open batch, or zero.

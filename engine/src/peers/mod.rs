@@ -117,5 +117,6 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
         has_read_leases: options.has_read_leases,
         op_count_max: OP_COUNT_MAX,
         op_bytes_max: OP_BYTES_MAX,
+        reply_bytes_max: gridkv_cluster::quorum::REPLY_BYTES_MAX,
     }
 }

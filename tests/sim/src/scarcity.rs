@@ -4,6 +4,7 @@
 //! limit keeps its default for some seeds, because one scarce resource can hide the bugs of another
 //! (Groce et al., "Swarm Testing", 2012).
 
+use gridkv_cluster::quorum::REPLY_BYTES_MAX;
 use gridkv_core::account::RequestLimits;
 use gridkv_core::account::working_memory::WorkingLimits;
 use gridkv_core::machine::Core;
@@ -18,6 +19,8 @@ pub(crate) struct Scarcity {
     step_work: Option<usize>,
     tasks: TaskLimits,
     working: WorkingLimits,
+    /// The longest value that a replica sends for a plain read.
+    pub(crate) reply_bytes_max: usize,
 }
 
 impl Scarcity {
@@ -36,6 +39,7 @@ impl Scarcity {
                 permit_count: [1, 2, defaults.permit_count][rng.usize(..3)],
                 permit_work: [0, 2_000, defaults.permit_work][rng.usize(..3)],
             },
+            reply_bytes_max: [0, REPLY_BYTES_MAX, REPLY_BYTES_MAX][rng.usize(..3)],
         }
     }
 

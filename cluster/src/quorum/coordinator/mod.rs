@@ -84,6 +84,9 @@ pub struct Config {
     /// Maximum total bytes of their keys and values. A larger operation is admitted if it is the
     /// only one.
     pub op_bytes_max: usize,
+    /// The longest value that this node sends for a plain read, normally
+    /// [`REPLY_BYTES_MAX`](super::REPLY_BYTES_MAX).
+    pub reply_bytes_max: usize,
 }
 
 /// An action for the driver.

@@ -22,6 +22,7 @@ pub(super) const CONFIG: Config = Config {
     has_read_leases: false,
     op_count_max: 10_000,
     op_bytes_max: 10_000_000,
+    reply_bytes_max: REPLY_BYTES_MAX,
 };
 
 #[derive(Default)]

@@ -48,6 +48,7 @@ fn replica_context(view: &View, replica_state: ReplicaState, wall: WallTime) -> 
         slot_status: &|_| SlotStatus::default(),
         wall,
         started_at: WallTime::EPOCH,
+        reply_bytes_max: CONFIG.reply_bytes_max,
     }
 }
 

@@ -281,7 +281,7 @@ fn record_is_omitted_unless_something_is_newer() {
 
 #[test]
 fn long_value_is_sent_only_on_request() {
-    let (mut node, value) = (Fixture::new(), vec![0; PLAIN_BYTES_MAX + 1]);
+    let (mut node, value) = (Fixture::new(), vec![0; REPLY_BYTES_MAX + 1]);
     node.send(Write, &put(&value, 5));
     let lengths = [Read, PeerRequestKind::ReadLong].map(|kind| {
         let Response { reply, record, .. } = node.response_to(kind, &bare_key(0));

@@ -3,7 +3,7 @@
 //! | the request | becomes |
 //! |---|---|
 //! | writes up to 8 MiB to an untagged key without reading it | a plain write at the client's consistency level |
-//! | only reads, and finds up to 8 MiB | a plain read at the client's consistency level |
+//! | only reads, and finds up to 128 KiB, or 8 MiB in local memory | a plain read at the client's consistency level |
 //! | does anything else, or is `linearizable` | a command for the leader of its slot |
 //!
 //! A deletion reports whether the key existed, so it reads. Plain requests execute as dry runs.

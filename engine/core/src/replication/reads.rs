@@ -16,9 +16,6 @@ use crate::shard::view::dry_run::DryRun;
 
 /// A read of a larger record is not speculative, so that the coordinator accounts for its memory.
 const RECORD_BYTES_MAX: usize = 1 << 10;
-/// A larger record on disk is read at the leader. The coordinator cannot account for it in advance, so
-/// every replica would send a copy for each concurrent request.
-const COLD_RECORD_BYTES_MAX: usize = 256 << 10;
 
 /// A read that has run on the local record.
 pub(super) struct SpeculativeRead {
@@ -40,15 +37,9 @@ impl Replication {
         let token = request.token();
         shards.shard(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
-        let prefers_leader = match &kind {
-            OpKind::Verify { record: Some(archive), .. } => self.prefers_leader(archive, level),
-            OpKind::Read if level == Level::Quorum => {
-                let store = shards.shard(token).store_mut();
-                store.bytes_on_disk(token, request.key()) > COLD_RECORD_BYTES_MAX
-            }
-            _ => false,
-        };
-        if prefers_leader {
+        if let OpKind::Verify { record: Some(archive), .. } = &kind
+            && self.prefers_leader(archive, level)
+        {
             self.coordinator.stats_mut().started += 1;
             return self.start_at_leader(now, request, Path::Read, None);
         }
@@ -88,7 +79,13 @@ impl Replication {
             && matches!(level, Level::One | Level::Quorum))
             || (archive.len() > RECORD_BYTES_MAX
                 && level == Level::Quorum
-                && self.coordinator.op_bytes() > self.config.op_bytes_max / 4)
+                && !self.has_memory_for_reads())
+    }
+
+    /// Returns true if another plain read may keep a copy of the local record.
+    #[inline]
+    pub(super) fn has_memory_for_reads(&self) -> bool {
+        self.coordinator.op_bytes() <= self.config.op_bytes_max / 8
     }
 
     /// Handles a peer's reply if it belongs to a speculative read. Returns false otherwise.

@@ -1,6 +1,6 @@
 //! Passes a coordinator's requests to this core's replicas, and their replies back.
 
-use gridkv_cluster::quorum::{Context, OpKind, ReplicaState, SlotStatus, View};
+use gridkv_cluster::quorum::{Context, OpKind, PLAIN_BYTES_MAX, ReplicaState, SlotStatus, View};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind};
 use gridkv_cluster::{Mutation, Now, Token, WallTime};
 use gridkv_storage::replica::Response;
@@ -25,7 +25,16 @@ impl Replication {
             ReplicaState::Serving => WallTime::EPOCH,
             _ => now.wall - now.at.saturating_since(self.started_at.unwrap_or(now.at)),
         };
-        Context { view, replica_state, is_recovered, slot_status, wall: now.wall, started_at }
+        let (wall, reply_bytes_max) = (now.wall, self.config.reply_bytes_max);
+        Context {
+            view,
+            replica_state,
+            is_recovered,
+            slot_status,
+            wall,
+            started_at,
+            reply_bytes_max,
+        }
     }
 
     /// Passes a message to one of this core's replicas.
@@ -76,7 +85,11 @@ impl Replication {
         };
         let is_recovered = |token| self.anti_entropy.is_complete(token);
         let status = |token| self.slots.status(&view, token);
-        let context = self.replica_context(now, &view, &is_recovered, &status);
+        let mut context = self.replica_context(now, &view, &is_recovered, &status);
+        // A long value need not be sent, so the coordinator takes it while it has the memory.
+        if self.has_memory_for_reads() {
+            context.reply_bytes_max = PLAIN_BYTES_MAX;
+        }
         let reply = shards.shard(token).try_replica_read(
             self.coordinator.clock_mut(),
             &context,

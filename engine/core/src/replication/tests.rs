@@ -32,6 +32,7 @@ const CONFIG: Config = Config {
     has_read_leases: false,
     op_count_max: 1 << 16,
     op_bytes_max: 1 << 24,
+    reply_bytes_max: gridkv_cluster::quorum::REPLY_BYTES_MAX,
 };
 
 fn cluster_state() -> ClusterState {

@@ -29,6 +29,7 @@ const TICK_COUNT_MAX: usize = 100_000;
 fn context(view: &View) -> Context<'_> {
     Context {
         started_at: WallTime::EPOCH,
+        reply_bytes_max: quorum::REPLY_BYTES_MAX,
         view,
         replica_state: ReplicaState::Serving,
         is_recovered: &|_| false,

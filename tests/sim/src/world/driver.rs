@@ -103,6 +103,7 @@ impl Core {
             memory_budget: Arc::default(),
             changed_keys: Rc::default(),
         };
+        let scarcity = crate::scarcity::Scarcity::from_seed(seed);
         let replication = Some(ReplicationSetup {
             config: Config {
                 request_timeout: options.request_timeout,
@@ -111,6 +112,7 @@ impl Core {
                 has_read_leases: options.has_read_leases,
                 op_count_max: OP_COUNT_MAX,
                 op_bytes_max: 16 << 20,
+                reply_bytes_max: scarcity.reply_bytes_max,
             },
             sync_log_bytes: options.sync_log_bytes,
             seed,
@@ -130,7 +132,7 @@ impl Core {
             replication,
         };
         let mut machine = machine::Core::new(setup);
-        crate::scarcity::Scarcity::from_seed(seed).apply(&mut machine);
+        scarcity.apply(&mut machine);
         let shared_reads = SharedReads::open(&mut machine, false);
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }

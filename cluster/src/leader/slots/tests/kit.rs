@@ -74,6 +74,7 @@ impl Trio {
             has_read_leases: false,
             op_count_max: 100,
             op_bytes_max: 10_000,
+            reply_bytes_max: crate::quorum::REPLY_BYTES_MAX,
         };
         let now =
             Now::new(Instant::ZERO + Duration::from_secs(1), WallTime::from_millis(1_000_000));
