@@ -4,6 +4,7 @@
 //! expose anything implicitly. This module passes it the native functions. All tables are
 //! read-only, because the clients of a core share them.
 
+use std::ffi::c_int;
 use std::rc::Rc;
 
 use mlua::{Error, IntoLuaMulti, Lua, Result, Table, Value};
@@ -11,6 +12,7 @@ use mlua::{Error, IntoLuaMulti, Lua, Result, Table, Value};
 use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar, error_message};
 use super::runner::Runner;
+use super::stack::{self, Stack};
 use super::{binary, json, msgpack, server, source};
 
 /// Returns the runner of scripts, with their globals.
@@ -30,9 +32,17 @@ pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<Runner> {
     natives.add(lua, &helpers, "clock", |call| Ok(call.context.cpu_time().as_secs_f64()))?;
     natives.add(lua, &helpers, "randomseed", seed_random)?;
     natives.add(lua, &helpers, "seeded_random", |call| Ok(next_random(call.context)))?;
+    helpers.raw_set("reserve", stack::function(lua, reserve)?)?;
     let handler =
         lua.load(include_str!("prelude.luau")).set_name("=prelude").call((&globals, helpers))?;
     Runner::new(lua, globals, handler)
+}
+
+/// Waits for the working memory of a string whose length is the argument.
+fn reserve(stack: &mut Stack) -> Result<c_int> {
+    // The cast saturates, and the interpreter then rejects the string.
+    stack.reserve(stack.number(1).unwrap_or(0.0) as usize);
+    Ok(0)
 }
 
 /// Implements `string.find` for plain text in linear time. The interpreter's version is quadratic

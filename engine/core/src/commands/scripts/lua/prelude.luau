@@ -82,7 +82,16 @@ end
 
 -- string
 
-local strings = only(string, "char len lower rep reverse upper", {})
+local strings = only(string, "char len lower reverse upper", {})
+
+local rep, reserve = string.rep, helpers.reserve
+function strings.rep(...)
+    local text, count = ...
+    if type(text) == "string" or type(text) == "number" then
+        reserve(#tostring(text) * (tonumber(count) or 0))
+    end
+    return checked(pcall(rep, ...))
+end
 
 -- Luau converts positions to 32 bits, where Lua 5.1 uses 64.
 local function clamped(position)

@@ -16,7 +16,6 @@
 use std::ffi::{CStr, c_int, c_void};
 
 use mlua::{Function, Lua, Result, ffi};
-use rustix::mm::{Advice, madvise};
 
 use super::context::pause_script;
 use super::native::error_message;
@@ -31,6 +30,9 @@ const HEADROOM: c_int = ffi::LUA_MINSTACK;
 /// The heap of a task may grow by this much without a charge, which is about the size of an empty
 /// interpreter. The garbage of an ordinary script depends on earlier ones, and must not decide who waits.
 pub(super) const UNMETERED_BYTES: usize = 256 << 10;
+
+/// An upper bound on what the interpreter adds to the length of a string.
+const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
 type Native = Box<dyn Fn(&mut Stack) -> Result<c_int>>;
 
@@ -92,33 +94,37 @@ unsafe extern "C-unwind" fn call_native(state: *mut ffi::lua_State) -> c_int {
 }
 
 /// Luau calls this after it has allocated a block, and before it fills the block.
+///
+/// A script that waits here keeps the block, and cannot reuse the memory of the scripts before it.
+/// An allocation that may be much larger than the heap is therefore preceded by [`Stack::reserve`].
 unsafe extern "C-unwind" fn on_allocate(
     state: *mut ffi::lua_State,
-    block: *mut c_void,
-    old_bytes: usize,
-    new_bytes: usize,
+    _block: *mut c_void,
+    _old_bytes: usize,
+    _new_bytes: usize,
     _category: u8,
     _type: c_int,
     _tag: c_int,
 ) {
-    // SAFETY: Luau passes a valid state, and these calls only read fields. Nothing else uses the
-    // interpreter while its script is paused, so it may stay in the middle of an operation.
+    // SAFETY: Luau passes a valid state.
+    unsafe { charge_heap(state, 0) };
+}
+
+/// Pauses the script until it has the working memory for its heap and for `extra_bytes`.
+///
+/// # Safety
+///
+/// The state must be valid.
+unsafe fn charge_heap(state: *mut ffi::lua_State, extra_bytes: usize) {
+    // SAFETY: These calls only read fields. Nothing else uses the interpreter while its script is
+    // paused, so it may stay in the middle of an operation.
     let (bytes, initial_bytes) = unsafe {
         (ffi::lua_totalbytes(state, -1), ffi::lua_getthreaddata(ffi::lua_mainthread(state)).addr())
     };
-    if bytes <= initial_bytes + UNMETERED_BYTES || try_charge(MemoryUse::Lua, bytes - initial_bytes)
-    {
-        return;
+    let growth = bytes.saturating_add(extra_bytes).saturating_sub(initial_bytes);
+    if growth > UNMETERED_BYTES && !try_charge(MemoryUse::Lua, growth) {
+        pause_script();
     }
-    // The allocator may have reused resident pages, which every waiting script would then hold.
-    let page_bytes = rustix::param::page_size();
-    let start = (block.addr() + old_bytes).next_multiple_of(page_bytes);
-    let len = (block.addr() + new_bytes).saturating_sub(start) / page_bytes * page_bytes;
-    if len >= UNMETERED_BYTES {
-        // SAFETY: These pages lie within the part of the block that is not initialized yet.
-        let _ = unsafe { madvise(block.with_addr(start), len, Advice::LinuxDontNeed) };
-    }
-    pause_script();
 }
 
 impl Stack {
@@ -134,7 +140,7 @@ impl Stack {
                 }
             }
         }
-        // SAFETY: The state is valid. Only `on_allocate` reads the data of the main thread, as a number.
+        // SAFETY: The state is valid. Only `charge_heap` reads the data of the main thread, as a number.
         unsafe {
             let bytes = std::ptr::without_provenance_mut(ffi::lua_totalbytes(self.state, -1));
             ffi::lua_setthreaddata(ffi::lua_mainthread(self.state), bytes);
@@ -142,6 +148,15 @@ impl Stack {
         }
         let _guard = Guard(self.state);
         work(self);
+    }
+
+    /// Waits for the working memory of an allocation that is about to follow, unless it is small.
+    #[inline]
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        if bytes > UNMETERED_BYTES {
+            // SAFETY: The state is valid.
+            unsafe { charge_heap(self.state, bytes.saturating_add(OBJECT_OVERHEAD_BYTES)) };
+        }
     }
 
     /// Returns the position of the last value.
@@ -247,6 +262,7 @@ impl Stack {
 
     #[inline]
     pub(super) fn push_string(&mut self, bytes: &[u8]) {
+        self.reserve(bytes.len());
         // SAFETY: `grow` makes room, and the bytes are copied.
         unsafe { ffi::lua_pushlstring(self.grow(), bytes.as_ptr().cast(), bytes.len()) };
     }
