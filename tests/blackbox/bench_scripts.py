@@ -45,6 +45,7 @@ def summarize():
 
 RUNS = dict(
     backups=lambda: script("backups", directory, binary, 15),
+    budgets=lambda: script("budgets", directory, binary, "transactions", "file", SCALE="0.05"),
     builds=lambda: script("builds", directory, binary, binary),
     calibrate=lambda: script("calibrate", generator, "accuracy"),
     cluster_hit_rate=lambda: script("cluster_hit_rate", binary),

@@ -4,6 +4,8 @@
 use gridkv_core::resp::Value;
 
 use crate::client::{Client, bulk, error_text, flatten, integer, items, variadic};
+use crate::process::peak_resident_bytes;
+use crate::server::ServerProcess;
 use crate::wait_for;
 
 /// Returns `job:0`, `job:1` and so on, each followed by the words of `suffix`.
@@ -99,4 +101,24 @@ pub fn send_large_requests(client: &mut Client) {
     client.call(&["HSET", "authors", "a", &"x".repeat(5_000)]);
     let names = std::iter::repeat_n("a", 2_000);
     assert_eq!(items(&client.call(&variadic("HMGET authors", names))).len(), 2_000);
+}
+
+/// The number of clients of a [`burst`].
+pub const BURST_CLIENT_COUNT: usize = 100;
+
+/// Has many clients send the same lines at once, in which `$` stands for the number of the client.
+/// Returns how much that has raised the peak memory of the server, in MiB.
+pub fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 {
+    let before = peak_resident_bytes(server.id()).expect("the server is running");
+    let mut clients: Vec<_> = (0..BURST_CLIENT_COUNT).map(|_| server.connect()).collect();
+    for (number, client) in clients.iter_mut().enumerate() {
+        for line in lines {
+            client.send(&line.replace('$', &number.to_string()).split(' ').collect::<Vec<_>>());
+        }
+    }
+    for client in &mut clients {
+        let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
+        assert_eq!(replies.last(), Some(last_reply));
+    }
+    (peak_resident_bytes(server.id()).expect("the server is running") - before) >> 20
 }

@@ -1,5 +1,6 @@
 //! Requests that keep their slot's leader busy for much longer than any timeout.
 
+use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::long_requests;
@@ -45,5 +46,24 @@ fn script_is_killed_through_any_member() {
     let mut clients = in_database(&mut cluster);
     for mut other in cluster.connect_all() {
         long_requests::kill_script(&mut clients[0], &mut other);
+    }
+}
+
+/// A copy for each client would take 400 MB.
+#[test]
+#[ignore = "slow"]
+fn reads_of_a_cold_value_share_their_memory() {
+    for spec in [Spec::file(), Spec::lsm()] {
+        let mut cluster = Cluster::start_ready(3, &spec.with("--request-timeout 30s"));
+        cluster.members[0].connect_at("all").call_ok(&["SET", "key", &"v".repeat(4_000_000)]);
+        cluster.members.iter_mut().for_each(|member| member.kill());
+        cluster.start_all();
+        cluster.wait_until_healthy();
+        for level in ["one", "quorum", "all"] {
+            let line = format!("GRIDKV WITH {level} STRLEN key");
+            let server = cluster.members[0].program();
+            let growth = long_requests::burst(server, &[&line], &Value::Integer(4_000_000));
+            assert!(growth < 150, "{growth} MiB at {level}");
+        }
     }
 }

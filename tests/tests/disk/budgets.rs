@@ -3,23 +3,9 @@
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::data::temp_path;
-use gridkv_tests::process::peak_resident_bytes;
+use gridkv_tests::long_requests::{BURST_CLIENT_COUNT, burst};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
-
-/// Has 100 clients send the same lines at once. Returns how much that has raised the peak memory, in MiB.
-fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 {
-    let before = peak_resident_bytes(server.id()).expect("the server is running");
-    let mut clients: Vec<_> = (0..100).map(|_| server.connect()).collect();
-    for client in &mut clients {
-        lines.iter().for_each(|line| client.send(&line.split(' ').collect::<Vec<_>>()));
-    }
-    for client in &mut clients {
-        let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
-        assert_eq!(replies.last(), Some(last_reply));
-    }
-    (peak_resident_bytes(server.id()).expect("the server is running") - before) >> 20
-}
 
 /// A copy for each client would take 400 MB.
 #[test]
@@ -36,8 +22,7 @@ fn concurrent_transactions_share_their_working_memory() {
     assert!(growth < 150, "{growth} MiB for transactions");
     let script = "EVAL_RO local\ts=string.rep('v',4e6)redis.call('mget','a','b')return#s 0";
     let growth = burst(&server, &[script], &Value::Integer(4_000_000));
-    // Each waiting script also has an interpreter of at least 1 MiB.
-    assert!(growth < 300, "{growth} MiB for scripts");
+    assert!(growth < 200, "{growth} MiB for scripts");
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.
@@ -79,4 +64,42 @@ fn database_can_use_most_of_the_memory() {
     assert!((80..=100).contains(&(100 * count * value.len() / (16 << 20))), "{count}");
     client.cmd_ok("SELECT 0");
     client.cmd_ok("SET a 1");
+}
+
+/// The two databases are in different shards, and only one of them is in use at a time.
+#[test]
+#[ignore = "slow"]
+fn idle_database_returns_memory_to_a_writer() {
+    let options = "--cores 2 --shards 8 --max-memory 32MiB --eviction volatile-lru";
+    let server = ServerProcess::start(&options.split(' ').collect::<Vec<_>>());
+    let mut client = server.connect();
+    let mut write = |database: u8, count: usize, bytes: usize, expiry: &str| {
+        client.cmd_ok(&format!("SELECT {database}"));
+        let value = "v".repeat(bytes);
+        let replies =
+            client.pipeline((0..count).map(|it| format!("SET {bytes}:{it} {value}{expiry}")));
+        assert_eq!(replies.iter().find(|it| **it != ok()), None, "in database {database}");
+    };
+    write(1, 20_000, 1, "");
+    write(1, 400, 100_000, " EX 10000");
+    write(2, 4_000, 4_000, "");
+}
+
+/// The values have 400 MB.
+#[test]
+#[ignore = "slow"]
+fn changes_of_cold_values_share_their_memory() {
+    for storage in ["file", "lsm"] {
+        let (_directory, data) = temp_path("data");
+        let options = format!("--storage {storage} --cores 1 --max-memory 32MiB");
+        let mut server = ServerProcess::on_disk(&data, &options);
+        let mut client = server.connect();
+        for number in 0..BURST_CLIENT_COUNT {
+            client.cmd(&format!("SETRANGE key{number} 3999999 v"));
+        }
+        server.terminate();
+        let server = ServerProcess::on_disk(&data, &options);
+        let growth = burst(&server, &["APPEND key$ v"], &Value::Integer(4_000_001));
+        assert!(growth < 250, "{growth} MiB with {storage}");
+    }
 }

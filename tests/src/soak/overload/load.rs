@@ -19,6 +19,9 @@ const COLLECTION_LEN_MAX: usize = 20_000;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The limit on the values that all clients move.
 const MOVED_BYTES_MAX: usize = 24 << 20;
+/// The limits on the number of cold values, and on their total size.
+const COLD_COUNT_MAX: usize = 200;
+const COLD_BYTES_MAX: usize = 600 << 20;
 /// Multiplication by this odd number spreads consecutive elements over all pages of a collection.
 const SCATTER_FACTOR: usize = 0x9e37_79b9;
 
@@ -35,10 +38,14 @@ pub(super) enum Load {
     Bursts { connection_count: usize, value_bytes: usize },
     /// Writes new keys that may be evicted.
     Ballast { value_bytes: usize },
+    /// Sends small requests at once through many connections, each of which has a value of its own.
+    /// Together the values exceed the cache.
+    ColdValues { connection_count: usize, value_bytes: usize },
 }
 
 /// The names of the loads, in the order of their variants.
-pub const LOAD_NAMES: [&str; 5] = ["bulk-writes", "listing-scripts", "moves", "bursts", "ballast"];
+pub const LOAD_NAMES: [&str; 6] =
+    ["bulk-writes", "listing-scripts", "moves", "bursts", "ballast", "cold-values"];
 
 impl Load {
     /// Draws some of the named loads, each with its number of clients.
@@ -50,12 +57,21 @@ impl Load {
             rng.usize(bound / 2..=bound).max(1)
         };
         let mover_count = rng.usize(4..=16);
+        let cold_bytes_max = if setup.is_persistent { setup.disk_bytes as usize / 3 } else { 0 };
+        let cold_bytes_max = cold_bytes_max.clamp(MOVED_BYTES_MAX, COLD_BYTES_MAX);
         let all: [_; LOAD_NAMES.len()] = [
             (rng.usize(1..=16), Self::BulkWrites { element_count: size(rng, 8_000) }),
             (rng.usize(1..=2), Self::ListingScripts { key_count: size(rng, 4_000) }),
             (mover_count, Self::Moves { value_bytes: size(rng, MOVED_BYTES_MAX / mover_count) }),
             (1, Self::Bursts { connection_count: size(rng, 800), value_bytes: size(rng, 4 << 20) }),
             (rng.usize(1..=4), Self::Ballast { value_bytes: size(rng, 256 << 10) }),
+            (
+                1,
+                Self::ColdValues {
+                    connection_count: size(rng, COLD_COUNT_MAX),
+                    value_bytes: cold_bytes_max / COLD_COUNT_MAX,
+                },
+            ),
         ];
         let named =
             all.into_iter().zip(LOAD_NAMES).filter(|(_, name)| names.iter().any(|it| it == name));
@@ -83,6 +99,9 @@ impl LoadClient<'_> {
                 self.send_bursts(connection_count, value_bytes, &mut rng)
             }
             Load::Ballast { value_bytes } => self.write_ballast(value_bytes),
+            Load::ColdValues { connection_count, value_bytes } => {
+                self.use_cold_values(connection_count, value_bytes, &mut rng)
+            }
         };
         result.map_err(|failure| format!("{load:?} on {}: {failure}", self.key))
     }
@@ -190,6 +209,38 @@ impl LoadClient<'_> {
             for connection in &mut connections {
                 if let CallOutcome::Value(reply) = connection.receive(commands.len())? {
                     expect(&reply, expected)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn use_cold_values(&self, count: usize, bytes: usize, rng: &mut Rng) -> Result<(), String> {
+        let mut owners = Vec::new();
+        for (number, mut connection) in
+            self.node.connect_many("cold values", count)?.into_iter().enumerate()
+        {
+            let key = format!("{}:{number}", self.key);
+            let request = ["SETRANGE", &key, &(bytes - 1).to_string(), "c"];
+            if self.write(&mut connection, &request)?.is_some() {
+                owners.push((connection, key));
+            }
+        }
+        if owners.is_empty() {
+            return Ok(());
+        }
+        // Each has the length of the value as its reply, and is idempotent.
+        let script = "EVAL return\tredis.call('SETRANGE',KEYS[1],1,'s') 1 KEY";
+        let lines = ["SETRANGE KEY 0 c", "STRLEN KEY", script];
+        for _ in self.steps() {
+            let line = pick(rng, &lines);
+            for (connection, key) in &mut owners {
+                let args = line.split(' ').map(|it| if it == "KEY" { key.as_str() } else { it });
+                connection.send(&[args.collect()]);
+            }
+            for (connection, _) in &mut owners {
+                if let CallOutcome::Value(reply) = connection.receive(1)? {
+                    expect(&reply, bytes)?;
                 }
             }
         }
