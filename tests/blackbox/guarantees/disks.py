@@ -43,6 +43,27 @@ def full_disks_can_be_freed(cluster, remedy):
         expect(failed(reply) or exists == (remedy != "FLUSHALL"), f"EXISTS {key} answered {exists}")
 
 
+@check(nodes=[1], storage=["file"])
+def scheduled_snapshots_stop_no_write(cluster):
+    """Scheduled snapshots cause no write to be rejected, unless a copy-on-write file system fills up completely: the
+    oldest are removed first, with a warning. A manual snapshot is never removed.
+    """
+    (node,) = cluster.create(snapshot_every="200ms", snapshot_keep=1000)
+    cluster.mount(node.data, "-t", "tmpfs", "-o", "size=24m", "tmpfs")
+    cluster.start()
+    until(lambda: not failed(node.client("GRIDKV", "SNAPSHOT", "manual")), "a manual snapshot")
+
+    def has_removed():
+        replies = node.client.pipeline(("SET", i, "v" * 50_000) for i in range(60))
+        expect_none(filter(failed, replies), "writes were rejected")
+        return "removed a scheduled snapshot" in node.log.read_text()
+
+    until(has_removed, "a snapshot to be removed")
+    for _ in range(10):
+        has_removed()
+    expect("manual" in str(node.client.must("GRIDKV", "SNAPSHOTS")), "the manual snapshot is gone")
+
+
 @check(nodes=[3], storage=["file", "lsm"])
 def hung_disk_of_an_idle_member_is_reported(cluster):
     """The same as `hung_disk_is_reported`, without clients. The member itself must keep responding."""
