@@ -21,6 +21,9 @@ use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 const SPARE_BYTES: u64 = 64 << 10;
 const PRIVATE_MODE: u32 = 0o600;
 
+/// The subdirectory into which [`set_aside`] moves files.
+pub(crate) const UNUSABLE: &str = "unusable";
+
 /// The permissions of the new version.
 #[derive(Clone, Copy, Debug)]
 pub enum Access {
@@ -178,6 +181,24 @@ pub fn replace_with_spare(path: &Path, bytes: &[u8]) -> io::Result<()> {
         std::fs::rename(&spare, path)?;
     }
     sync_parent(path).map_err(|error| error.source)
+}
+
+/// Durably moves a file or directory, if it exists, into [`UNUSABLE`] next to it.
+pub(crate) fn set_aside(path: &Path) -> io::Result<()> {
+    let Some(name) = path.file_name().filter(|_| path.symlink_metadata().is_ok()) else {
+        return Ok(());
+    };
+    let directory = parent_of(path).join(UNUSABLE);
+    std::fs::create_dir_all(&directory)?;
+    let mut targets = (1..=u32::MAX).map(|it| directory.join(format!("{}.{it}", name.display())));
+    let target =
+        targets.find(|it| it.symlink_metadata().is_err()).ok_or(ErrorKind::AlreadyExists)?;
+    std::fs::rename(path, &target)?;
+    tracing::warn!(
+        from = %path.display(), to = %target.display(),
+        "moved unusable files aside; remove them when they are no longer needed"
+    );
+    sync_parent(&target).and_then(|()| sync_parent(path)).map_err(|error| error.source)
 }
 
 /// Makes the directory entry of `path` durable.

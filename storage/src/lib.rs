@@ -53,6 +53,7 @@ pub mod disk;
 pub mod file;
 #[cfg(feature = "memory")]
 mod lfu;
+mod lineage;
 #[cfg(feature = "lsm")]
 mod lsm;
 #[cfg(feature = "memory")]
@@ -73,6 +74,9 @@ pub use backend::{
 pub use bytes::Bytes;
 pub use cpu::prefetch;
 pub use gridkv_cluster::registry::UnknownName;
+pub use lineage::Lineage;
+#[cfg(feature = "lsm")]
+pub use lsm::{LsmReport, check_lsm_shard};
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;
 pub use registry::{Backend, OpenError, Registry, Retention};

@@ -1,5 +1,11 @@
 //! The data directory of a node with an on-disk backend.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crossbeam_channel::{RecvTimeoutError, Sender};
 use gridkv_cluster::TokenKey;
 use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
@@ -8,12 +14,17 @@ use gridkv_storage::{DiskOptions, LossPolicy};
 use crate::config::Config;
 use crate::error::OpenError;
 
+/// Interval at which the manifest follows the progress of the shards.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A data directory locked by this node, and the properties of its disk.
 pub(crate) struct DataDir {
     directory: Directory,
     sync_method: SyncMethod,
     space: SharedSpace,
     is_member: bool,
+    /// True if the last attempt to record the progress has failed.
+    is_progress_unrecorded: AtomicBool,
 }
 
 impl DataDir {
@@ -56,6 +67,12 @@ impl DataDir {
                 "the option segment has no effect: a directory keeps its segment size"
             );
         }
+        let is_member = config.cluster.address.is_some() && was_member(&directory);
+        if is_member || config.accepts_loss {
+            directory.replace_missing_shards()?;
+        } else {
+            directory.verify_shards()?;
+        }
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
         if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
@@ -65,8 +82,8 @@ impl DataDir {
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        let is_member = config.cluster.address.is_some() && was_member(&directory);
-        Ok(Self { directory, sync_method: method, space: SharedSpace::default(), is_member })
+        let (space, is_progress_unrecorded) = Default::default();
+        Ok(Self { directory, sync_method: method, space, is_member, is_progress_unrecorded })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -98,7 +115,7 @@ impl DataDir {
             scrub_interval: config.scrub_interval.unwrap_or_default(),
             space: self.space.clone(),
             loss: LossPolicy {
-                expects_ledger: self.directory.has_extents(),
+                lineage: self.directory.lineage(shard),
                 is_fatal: !self.is_member && !config.accepts_loss,
             },
         }
@@ -109,11 +126,42 @@ impl DataDir {
         self.is_member
     }
 
-    /// Records that all shards have ledgers. After a failure, the next start tries again.
-    pub(crate) fn require_ledgers(&self) {
-        if let Err(error) = self.directory.require_ledgers() {
-            tracing::warn!(%error, "the loss of all files of a shard would go unnoticed");
+    /// Records the progress of the shards in the manifest. Blocks on disk I/O.
+    pub(crate) fn record_progress(&self) {
+        let result = self.directory.record_progress();
+        let had_failed = self.is_progress_unrecorded.swap(result.is_err(), Ordering::Relaxed);
+        if let Err(error) = result
+            && !had_failed
+        {
+            tracing::warn!(%error, "an older copy of a shard's files would go unnoticed");
         }
+    }
+}
+
+/// A thread that records the progress of the shards periodically, and once more when it is stopped.
+pub(crate) struct ProgressRecorder {
+    stop: Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl ProgressRecorder {
+    pub(crate) fn start(data: Arc<DataDir>) -> std::io::Result<Self> {
+        let (stop, stopped) = crossbeam_channel::bounded(0);
+        let run = move || {
+            while stopped.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                data.record_progress();
+            }
+            data.record_progress();
+        };
+        let thread = std::thread::Builder::new().name("gridkv-manifest".to_owned()).spawn(run)?;
+        Ok(Self { stop, thread })
+    }
+
+    /// Waits for the last write of the manifest. Dropping the value stops the thread without waiting.
+    pub(crate) fn finish(self) {
+        drop(self.stop);
+        // A panic has been logged, and the previous manifest remains valid.
+        let _ = self.thread.join();
     }
 }
 

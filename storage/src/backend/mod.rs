@@ -400,12 +400,6 @@ pub trait Log {
         false
     }
 
-    /// Returns true if the store has a *ledger*: a durable record of how much it has written, by
-    /// which it detects missing and shortened files. See [`LossPolicy`].
-    fn has_ledger(&self) -> bool {
-        false
-    }
-
     /// Resets [`LogStats::lost_count`], because the lost writes have been recovered or given up.
     /// This becomes durable in the background. Until then, every restart reports the loss again.
     fn accept_loss(&mut self) {}

@@ -7,6 +7,7 @@ use gridkv_cluster::{ShardRange, TokenKey};
 
 use super::eviction::Eviction;
 use crate::disk::{IoPort, SharedSpace, SyncMethod};
+use crate::lineage::Lineage;
 
 /// Determines what a store retains of a deleted or expired record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,10 +62,10 @@ pub struct DiskOptions {
 }
 
 /// Determines how a store detects and handles the loss of durable writes when it is opened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct LossPolicy {
-    /// True if the store [had a ledger](super::Log::has_ledger), so that its absence is a loss.
-    pub expects_ledger: bool,
+    /// Identifies the files that the built-in backends must find.
+    pub lineage: Lineage,
     /// True if a store with a loss fails to open, with [`DataLoss`](super::DataLoss). Otherwise it
     /// reports the loss in [`LogStats::lost_count`](super::LogStats::lost_count).
     pub is_fatal: bool,

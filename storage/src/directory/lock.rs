@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
@@ -46,6 +47,12 @@ impl Lock {
             written => written.map_err(io("write", &path))?,
         }
         Ok(lock)
+    }
+
+    /// Returns true if the locked file is the one that `directory` has now.
+    pub(super) fn is_in(&self, directory: &Path) -> bool {
+        let files = [self.0.metadata(), directory.join(LOCK).metadata()];
+        matches!(files, [Ok(a), Ok(b)] if (a.dev(), a.ino()) == (b.dev(), b.ino()))
     }
 }
 

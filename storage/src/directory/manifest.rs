@@ -7,6 +7,8 @@
 //! token_secret = "2b7e151628aed2a6abf7158809cf4f3c"
 //! id = "00112233445566778899aabbccddeeff"
 //! created_ms = 1795305600000
+//! progress = [["5f0c2e9d41b7a366", "000000000000002a"], ...]    format 4, in a data directory
+//! digests = ["9b1d0c7e55aa3f02", ...]                           format 4, in a snapshot
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
@@ -26,9 +28,10 @@ use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::{ShardRange, TokenKey};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{DirectoryError, DirectorySettings, is_valid_segment_size};
+use crate::lineage::{Lineage, Progress};
 
 /// The directory format that this version creates and reads.
 pub(super) const FORMAT: u64 = 2;
@@ -49,7 +52,7 @@ const CHECKSUM_PREFIX: &str = "# xxh3 = ";
 const CHECKSUM_DIGITS: usize = 16;
 const ID_DIGITS: usize = 32;
 
-/// The settings chosen when a directory was created.
+/// The settings chosen when a directory was created, and what identifies the files of its shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
@@ -59,6 +62,12 @@ pub(super) struct Manifest {
     pub(super) token_secret: Secret,
     pub(super) id: String,
     created_ms: u64,
+    /// The run and the number of each shard's [`Progress`], or nothing for a shard without any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    progress: Vec<Vec<Hex>>,
+    /// In a snapshot, the digest of each shard's files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) digests: Vec<Hex>,
 }
 
 /// A 16-byte secret, serialized as 32 hexadecimal digits.
@@ -94,6 +103,8 @@ impl Manifest {
             id,
             // TOML integers have 63 bits of magnitude, which is enough for a timestamp.
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
+            progress: Vec::new(),
+            digests: Vec::new(),
         };
         assert_eq!(manifest.validate(), Ok(()));
         manifest
@@ -108,8 +119,27 @@ impl Manifest {
         self.format == FORMAT_WITH_EXTENTS
     }
 
-    pub(super) fn with_extents(&self) -> Self {
-        Self { format: FORMAT_WITH_EXTENTS, ..self.clone() }
+    pub(super) fn with_progress(&self, progress: &[Option<Progress>]) -> Self {
+        let encode = |it: Progress| vec![Hex(it.run), Hex(it.number)];
+        let progress = progress.iter().map(|it| it.map(encode).unwrap_or_default()).collect();
+        Self { format: FORMAT_WITH_EXTENTS, progress, ..self.clone() }
+    }
+
+    /// Returns the manifest of a snapshot.
+    pub(super) fn with_digests(&self, digests: Vec<Hex>) -> Self {
+        Self { digests, ..self.with_progress(&[]) }
+    }
+
+    /// Returns the lineage of each shard for a new run.
+    pub(super) fn lineages(&self, run: u64) -> Vec<Lineage> {
+        let lineage = |index: u16| {
+            let recorded = match self.progress.get(usize::from(index)).map(Vec::as_slice) {
+                Some(&[Hex(run), Hex(number)]) => Some(Progress { run, number }),
+                _ => None,
+            };
+            Lineage::new(xxh3_64_with_seed(self.id.as_bytes(), index.into()), run, recorded)
+        };
+        (0..self.shards).map(lineage).collect()
     }
 
     /// Serializes the manifest, including its checksum line.

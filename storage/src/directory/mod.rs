@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! DIR/LOCK            locked by the process that uses the directory; contains its process id
-//! DIR/MANIFEST        the settings chosen when the directory was created
-//! DIR/MANIFEST.tmp    a manifest that is being written
+//! DIR/MANIFEST        the settings chosen when the directory was created, and each shard's progress
+//! DIR/MANIFEST.tmp    a manifest that is being written, or the previous one
 //! DIR/shard-0000/     one directory per shard
+//! DIR/**/unusable/    files that were moved aside after a loss
 //! DIR/reshard*/       a resharding in progress: see `resharding.rs`
 //! DIR/snapshots/      one directory per snapshot: see `snapshot.rs`
 //! DIR/identity.*      the node's identity, which may predate the rest; managed by the engine
@@ -29,6 +30,7 @@
 
 mod lock;
 mod manifest;
+mod progress;
 mod resharding;
 mod snapshot;
 mod snapshot_files;
@@ -40,6 +42,7 @@ use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use gridkv_cluster::TokenKey;
@@ -47,6 +50,7 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::atomic_file::{Access, parent_of, replace};
 use crate::disk::BLOCK_BYTES;
+use crate::lineage::Lineage;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
 pub use manifest::{from_sealed_toml, to_sealed_toml};
@@ -89,7 +93,7 @@ const IDENTITY_PREFIX: &str = "identity.";
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Maximum size of a manifest, in bytes. A longer file is invalid.
-const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The settings of a new data directory. They are immutable after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,8 +112,10 @@ pub struct Directory {
     path: PathBuf,
     manifest: Manifest,
     is_new: bool,
-    /// The lock; `None` for a snapshot, which no node writes to.
-    _lock: Option<Lock>,
+    /// Indexed by shard.
+    lineages: Vec<Lineage>,
+    /// `None` for a snapshot, which no node writes to. The mutex orders the writes of the manifest.
+    lock: Mutex<Option<Lock>>,
 }
 
 /// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
@@ -205,7 +211,10 @@ pub enum DirectoryError {
         path: PathBuf,
     },
     /// The directory of a shard is missing.
-    #[error("{path} is missing: put it back, or restore a snapshot into another directory")]
+    #[error(
+        "{path} is missing: put it back, restore a snapshot into another directory, or start once \
+         with `--accept-loss`, after which its keys are missing"
+    )]
     ShardMissing {
         /// The shard's directory.
         path: PathBuf,
@@ -224,7 +233,8 @@ pub enum DirectoryError {
 
 impl Directory {
     /// Opens an existing directory, ignoring `settings`, or creates one with them. Recovers from
-    /// an interrupted creation, resharding or snapshot.
+    /// an interrupted creation, resharding or snapshot. The caller must then
+    /// [verify](Self::verify_shards) or [replace](Self::replace_missing_shards) the shards.
     pub fn open_or_create(
         path: &Path,
         settings: &DirectorySettings,
@@ -251,7 +261,9 @@ impl Directory {
         let lock = Lock::acquire(path)?;
         resharding::commit_or_discard(path)?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
-        Self::from_manifest(path, manifest, Some(lock))
+        let directory = Self::from_manifest(path, manifest, Some(lock))?;
+        directory.verify_shards()?;
+        Ok(directory)
     }
 
     /// Creates a data directory at a path that does not exist or is an empty directory.
@@ -311,24 +323,15 @@ impl Directory {
         self.is_new
     }
 
-    /// Returns true if every shard had a [ledger](crate::Log::has_ledger) when the directory was
-    /// opened. In a snapshot, it means that all segments were sealed.
-    pub fn has_extents(&self) -> bool {
+    /// In a snapshot, returns true if all segments were sealed.
+    pub(crate) const fn has_extents(&self) -> bool {
         self.manifest.has_extents()
     }
 
-    /// Durably records that every shard has a ledger, so that a shard without any files is no longer
-    /// taken for a new one. Releases up to 0.4.0 then refuse the directory.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`] if the manifest cannot be replaced. The directory remains usable.
-    pub fn require_ledgers(&self) -> Result<(), DirectoryError> {
-        match read_manifest(&self.path)? {
-            Some(stored) if stored.has_extents() => Ok(()),
-            Some(stored) => write_manifest(&self.path, &stored.with_extents()),
-            None => Err(DirectoryError::Absent { path: self.path.clone() }),
-        }
+    /// Returns true if the backend `lsm` has written to any shard.
+    #[must_use]
+    pub fn is_lsm(&self) -> bool {
+        (0..self.shard_count()).any(|index| self.shard_path(index).join(LSM_DIRECTORY).exists())
     }
 
     /// Returns the path of the directory.
@@ -348,23 +351,14 @@ impl Directory {
         self.path.join(SNAPSHOTS)
     }
 
-    /// Verifies that the directory of every shard exists, and returns the opened directory.
+    /// Returns the opened directory, which begins a new run.
     fn from_manifest(
         path: &Path,
         manifest: Manifest,
         lock: Option<Lock>,
     ) -> Result<Self, DirectoryError> {
-        for index in 0..manifest.shards {
-            let path = shard_path(path, index);
-            match path.metadata() {
-                Ok(metadata) if metadata.is_dir() => {}
-                Err(reason) if reason.kind() != ErrorKind::NotFound => {
-                    return Err(DirectoryError::Io { doing: "stat", path, reason });
-                }
-                _ => return Err(DirectoryError::ShardMissing { path }),
-            }
-        }
-        Ok(Self { path: path.to_owned(), manifest, is_new: false, _lock: lock })
+        let lineages = manifest.lineages(random_id(path)? as u64);
+        Ok(Self { path: path.to_owned(), manifest, is_new: false, lineages, lock: lock.into() })
     }
 
     /// Creates the directory's contents. The directory must be locked, and may contain only the
@@ -392,7 +386,7 @@ impl Directory {
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
         let manifest = Manifest::new(settings, Self::format_id(id), created_ms);
         write_manifest(path, &manifest)?;
-        Ok(Self { path: path.to_owned(), manifest, is_new: true, _lock: Some(lock) })
+        Ok(Self { is_new: true, ..Self::from_manifest(path, manifest, Some(lock))? })
     }
 }
 

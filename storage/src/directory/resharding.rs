@@ -9,8 +9,8 @@
 use std::path::Path;
 
 use super::{
-    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, remove_tree, rename,
-    shard_path, sync_directory,
+    Directory, DirectoryError, DirectorySettings, MANIFEST, io, random_id, read_manifest,
+    remove_tree, rename, shard_path, sync_directory,
 };
 
 /// Name of the new data directory while it is being filled (step 1).
@@ -49,6 +49,7 @@ impl Directory {
         commit_or_discard(&self.path)?;
         let absent = || DirectoryError::Absent { path: self.path.clone() };
         self.manifest = read_manifest(&self.path)?.ok_or_else(absent)?;
+        self.lineages = self.manifest.lineages(random_id(&self.path)? as u64);
         Ok(copy_result)
     }
 }

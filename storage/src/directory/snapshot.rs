@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/snapshots/NAME.partial/     a snapshot that is in progress or was interrupted
-//! DIR/snapshots/NAME/MANIFEST     the directory's manifest, with the cluster's token secret
+//! DIR/snapshots/NAME/MANIFEST     the directory's manifest, with the cluster's token secret and digests
 //! DIR/snapshots/NAME/SNAPSHOT     the cut timestamp, and each shard's files with their sizes
 //! DIR/snapshots/NAME/CATALOG      the users and function libraries, if there are any
 //! DIR/snapshots/NAME/SENT         present once the snapshot is uploaded: see `snapshot_files.rs`
@@ -43,6 +43,7 @@ use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::manifest::{Hex, Manifest, ManifestError, to_sealed_toml, unseal};
 use super::{
@@ -63,6 +64,8 @@ const FORMAT: u64 = 2;
 /// The format of a snapshot without [`ClusterPart::quorum`] and without a catalog.
 const FIRST_FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
+/// A segment starts with the checksum of its header, which has this size and identifies it.
+const IDENTITY_BYTES: u64 = 8;
 
 /// Maximum size of the `SNAPSHOT` file, in bytes. A longer file is invalid.
 const FILE_LIST_BYTES_MAX: u64 = 64 << 20;
@@ -294,7 +297,9 @@ impl Directory {
             sync_directory(&to)?;
             list.shards.push(ListedShard { files });
         }
-        let manifest = self.manifest.with_token_secret(spec.token_key.secret()).with_extents();
+        let digests = (0..self.shard_count()).map(|index| list.digest(partial, index));
+        let manifest = self.manifest.with_digests(digests.collect::<Result<_, _>>()?);
+        let manifest = manifest.with_token_secret(spec.token_key.secret());
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
         spec.catalog.map_or(Ok(()), |it| write_durably(&partial.join(CATALOG), it))?;
         write_durably(&partial.join(SNAPSHOT), to_sealed_toml(&list).as_bytes())?;
@@ -315,11 +320,18 @@ impl Directory {
         Ok((Self::from_manifest(path, manifest, None)?, list.info()))
     }
 
+    /// Returns true if a shard of a snapshot has other segments than when the snapshot was taken.
+    pub(crate) fn has_replaced_segments(&self, index: u16) -> Result<bool, DirectoryError> {
+        let Some(digest) = self.manifest.digests.get(usize::from(index)) else { return Ok(false) };
+        let (_, list) = FileList::read(&self.path)?;
+        Ok(list.digest(&self.path, index)? != *digest)
+    }
+
     /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::metadata) are
     /// present. The caller must put all files of a shard in place before reading that shard.
     pub fn open_snapshot_metadata(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
-        Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.info()))
+        Ok((Self::from_manifest(path, manifest, None)?, list.info()))
     }
 
     /// Returns true if the directory at `path` is a snapshot.
@@ -405,6 +417,19 @@ impl FileList {
             files.extend(shard.files.iter().map(|it| (format!("{name}/{}", it.name), it.bytes)));
         }
         files
+    }
+
+    /// Returns a digest that identifies the segments of a shard of the snapshot at `snapshot`.
+    fn digest(&self, snapshot: &Path, index: u16) -> Result<Hex, DirectoryError> {
+        let mut digest = 0;
+        for file in &self.shards[usize::from(index)].files {
+            let (path, mut start) = (shard_path(snapshot, index).join(&file.name), Vec::new());
+            let read =
+                File::open(&path).and_then(|it| it.take(IDENTITY_BYTES).read_to_end(&mut start));
+            read.map_err(io("read", &path))?;
+            digest = xxh3_64_with_seed(&start, digest);
+        }
+        Ok(Hex(digest))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {

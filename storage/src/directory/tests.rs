@@ -233,7 +233,25 @@ fn missing_shard_is_named() {
     let (_parent, path) = existing_directory();
     std::fs::remove_dir(path.join("shard-0001")).unwrap();
     let expected = format!("{} is missing: put it back", path.join("shard-0001").display());
-    assert_open_fails(&path, &expected);
+    assert!(error_message(Directory::open(&path)).starts_with(&expected));
+    let directory = Directory::open_or_create(&path, &SETTINGS).unwrap();
+    assert!(directory.verify_shards().unwrap_err().to_string().starts_with(&expected));
+    directory.replace_missing_shards().unwrap();
+    drop(directory);
+    let directory = Directory::open(&path).unwrap();
+    let has_progress = [0, 1, 2].map(|index| directory.lineage(index).recorded().is_some());
+    assert_eq!(has_progress, [false, true, false], "the shard is not taken for a new one");
+}
+
+#[test]
+fn moved_directory_spares_its_successor() {
+    let (parent, path) = existing_directory();
+    let moved = Directory::open(&path).unwrap();
+    std::fs::rename(&path, parent.path().join("moved")).unwrap();
+    let id = Directory::create(&path, &SETTINGS).unwrap().id().to_owned();
+    moved.lineage(0).on_durable(moved.lineage(0).stamp(1));
+    assert!(moved.record_progress().is_err());
+    assert_eq!(Directory::open(&path).unwrap().id(), id);
 }
 
 #[test]

@@ -190,6 +190,11 @@ pub trait Disk {
         false
     }
 
+    /// Moves a file that no operation uses out of the directory, but keeps its contents. Blocks.
+    fn set_aside(&mut self, _file: FileId) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Releases about `bytes` of the space held by removed files. Returns true if more remains. Any
     /// remaining space is released when the disk is dropped.
     ///

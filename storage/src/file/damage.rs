@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::format::SegmentId;
+use crate::lineage::Lineage;
 
 /// A corrupt region of a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +71,10 @@ pub enum DamagedPart {
     KnownRecords,
     /// Records whose loss an earlier recovery has reported, and that nobody has accepted.
     UnacceptedLoss,
+    /// The whole file, which belongs to another shard. It is ignored.
+    ForeignFile,
+    /// Unknown records, with a description of the evidence.
+    UnknownRecords(&'static str),
 }
 
 impl fmt::Display for DamagedPart {
@@ -88,6 +93,8 @@ impl fmt::Display for DamagedPart {
             Self::Ledger => "the list of segments, which is missing or unreadable",
             Self::KnownRecords => "records whose loss has been reported before",
             Self::UnacceptedLoss => "records that an earlier start found missing",
+            Self::ForeignFile => Lineage::FOREIGN,
+            Self::UnknownRecords(evidence) => evidence,
         })
     }
 }

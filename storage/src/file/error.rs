@@ -60,6 +60,14 @@ pub enum RecoveryError {
     /// Durable writes may have been lost.
     #[error(transparent)]
     Loss(DataLoss),
+    /// A file of another shard could not be moved out of the way.
+    #[error("cannot move {file} aside")]
+    SetAside {
+        /// Name of the file.
+        file: String,
+        /// The operating system's error.
+        source: io::Error,
+    },
     /// The new segment could not be written.
     #[error("cannot start a new WAL segment")]
     StartSegment(#[source] io::Error),

@@ -430,10 +430,6 @@ impl<D: Disk> Log for FileStorage<D> {
         file.is_some_and(|it| it.state == FileState::Sealing)
     }
 
-    fn has_ledger(&self) -> bool {
-        self.log.ledger.is_durable()
-    }
-
     fn accept_loss(&mut self) {
         if std::mem::take(&mut self.lost_count) > 0 {
             self.log.ledger.accept_loss();

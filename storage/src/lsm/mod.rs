@@ -12,6 +12,7 @@
 //! | `record` | the encoding of keys and values in the trees |
 //! | `resident` | records that must stay in memory |
 //! | `ledger` | detecting lost batches |
+//! | `recovery` | opening and verifying the trees, and continuing after a loss |
 //! | `loads` | tickets and the operations that they wait for |
 //! | `range_scan` | scans in key order |
 //! | `scan` | scans in token order |
@@ -43,6 +44,7 @@ mod ledger;
 mod loads;
 mod range_scan;
 mod record;
+mod recovery;
 mod replication;
 mod resident;
 mod scan;
@@ -56,18 +58,18 @@ mod tests;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
-use std::{fs, io};
 
 use fastrand::Rng;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
-use self::ledger::{LOSS_KEY, Ledger};
+use self::ledger::LOSS_KEY;
 use self::loads::Loads;
 use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
+pub use self::recovery::{LsmReport, check_lsm_shard};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
@@ -144,7 +146,6 @@ pub(crate) struct LsmStorage {
     /// The disk space at the last check.
     usage: DiskUsage,
     has_failed: bool,
-    has_ledger: bool,
     /// True if batches have been lost, until that is accepted.
     has_loss: bool,
     /// The key in `expiries` at which the expiry sweep resumes.
@@ -212,12 +213,6 @@ pub(crate) fn backend() -> Backend {
     })
 }
 
-/// Returns true if another backend has written to a shard's directory.
-fn is_foreign(directory: &Path) -> io::Result<bool> {
-    let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-    Ok(entries.iter().any(|entry| entry.file_name() != LSM_DIRECTORY))
-}
-
 /// Returns the size of the block cache, which is fixed when the trees are opened.
 fn block_cache_bytes(options: &Options, disk: &DiskOptions) -> u64 {
     let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
@@ -225,32 +220,16 @@ fn block_cache_bytes(options: &Options, disk: &DiskOptions) -> u64 {
     cache_bytes.min(allowed_bytes)
 }
 
-/// Opens and verifies the trees of a store, and completes an interrupted clear.
-fn recover(options: &Options, disk: &DiskOptions) -> fjall::Result<(Trees, Ledger, StoreState)> {
-    if is_foreign(&disk.directory)? {
-        return Err(io::Error::other("its records were written by another backend").into());
-    }
-    let directory = disk.directory.join(LSM_DIRECTORY);
-    ledger::verify_trees(&directory, disk.loss)?;
-    let trees = threads::open_trees(&directory, block_cache_bytes(options, disk))?;
-    if trees.read_state()?.is_some_and(|it| it.is_clearing) {
-        trees.clear()?;
-    }
-    let ledger = Ledger::open(&directory, &trees, disk.loss)?;
-    let state = trees.read_state()?.unwrap_or_default();
-    Ok((trees, ledger, state))
-}
-
 impl LsmStorage {
     fn open(options: &Options, disk: &DiskOptions, readers: Readers) -> fjall::Result<Self> {
-        let (trees, ledger, state) = recover(options, disk)?;
+        let (trees, ledger, state) =
+            recovery::recover(options, disk, block_cache_bytes(options, disk))?;
         let record_cache_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         let (completion, receiver) = mpsc::channel();
         // Without a wakeup channel, the core polls for completions in its next iteration.
         let (wakeup, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
         let replies = ReplySender { completion, wakeup_sender };
         let mut store = Self {
-            has_ledger: ledger.has_file(),
             has_loss: trees.state.contains_key(LOSS_KEY)?,
             writer: Writer::start(trees.clone(), ledger, replies.clone())?,
             pending: PendingBatch::new(&trees),

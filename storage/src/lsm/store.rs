@@ -288,10 +288,6 @@ impl Log for LsmStorage {
         self.finish_writes();
     }
 
-    fn has_ledger(&self) -> bool {
-        self.has_ledger
-    }
-
     fn accept_loss(&mut self) {
         if std::mem::take(&mut self.has_loss) {
             self.pending.batch.remove(&self.trees.state, super::LOSS_KEY);
@@ -308,6 +304,8 @@ impl Log for LsmStorage {
             damaged_count: self.damaged_count.get() + u64::from(self.has_loss),
             // A block that cannot be read is never rewritten.
             unrepaired_count: self.damaged_count.get(),
+            damaged_file_count: self.log_counters.damaged_file_count
+                + u64::from(self.writer.has_missing_files()),
             lost_count: u64::from(self.recovered_heads.is_none() || self.has_loss),
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),

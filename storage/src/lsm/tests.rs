@@ -1,3 +1,4 @@
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -454,14 +455,53 @@ fn open_batch_is_written_as_a_whole() {
 fn open_with(directory: &TempDir, is_fatal: bool) -> Result<Box<dyn Storage>, OpenError> {
     let requested = contract::options(Tombstones::Drop);
     let mut options = options(directory.path(), Durability::Commit, &requested);
-    options.disk.as_mut().unwrap().loss = crate::LossPolicy { expects_ledger: true, is_fatal };
+    let lineage = crate::Lineage::new(0, 0, Some(Default::default()));
+    options.disk.as_mut().unwrap().loss = crate::LossPolicy { lineage, is_fatal };
     Registry::new().get("lsm").unwrap().open(&options)
+}
+
+/// The tree `state` has all links, but the other trees needed the first journal.
+#[test]
+#[ignore = "slow"]
+fn journal_gap_behind_flushed_links_is_reported() {
+    let (directory, mut store) = create();
+    set(&mut *store, b"key", b"value", 1);
+    store.close();
+    drop(store);
+    let path = directory.path().join(LSM_DIRECTORY);
+    Trees::open(&path, 1 << 20).unwrap().state.rotate_memtable_and_wait().unwrap();
+    fs::rename(path.join("0.jnl"), directory.path().join("lsm/lost")).unwrap();
+    fs::write(path.join("1.jnl"), []).unwrap();
+    (0..2).for_each(|_| assert!(open_with(&directory, true).is_err()));
+    assert_eq!(open_with(&directory, false).unwrap().stats().key_count, 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn corrupt_journal_keeps_its_readable_start() {
+    let (directory, mut store) = create();
+    for (number, value) in (1..).zip([b"first value", b"other value"]) {
+        set(&mut *store, &value[..1], value, number);
+        wait_until_durable(&mut *store);
+    }
+    drop(store);
+    drop(open_with(&directory, true).unwrap());
+    let journal = directory.path().join("lsm/0.jnl");
+    let mut bytes = fs::read(&journal).unwrap();
+    let at = bytes.windows(11).position(|it| it == b"other value").unwrap();
+    bytes[at] ^= 1;
+    fs::write(&journal, &bytes).unwrap();
+    assert!(open_with(&directory, true).is_err());
+    let mut store = open_with(&directory, false).unwrap();
+    let values = [b"f", b"o"].map(|key| value_of(&mut *store, key, START));
+    assert_eq!(values, [Some(b"first value".to_vec()), None]);
+    assert!(fs::read(directory.path().join("unusable/lsm.1/0.jnl")).unwrap() == bytes);
 }
 
 #[test]
 #[ignore = "slow"]
 fn lost_batches_are_reported_until_accepted() {
-    for fault in 0..6 {
+    for fault in 0..8 {
         let directory = tempfile::tempdir().unwrap();
         let journal = directory.path().join("lsm/0.jnl");
         // Opening a store trims its journal to the end of the last batch.
@@ -481,6 +521,8 @@ fn lost_batches_are_reported_until_accepted() {
             2 => drop(bytes.drain(ends[0]..ends[1])),
             3 => drop(bytes.drain(..ends[0])),
             4 => fs::remove_file(directory.path().join("lsm/keyspaces/1/current")).unwrap(),
+            5 => fs::remove_dir_all(directory.path().join("lsm/keyspaces/0/tables")).unwrap(),
+            6 => fs::remove_dir_all(directory.path().join("lsm/keyspaces")).unwrap(),
             _ => fs::remove_file(directory.path().join("lsm/ledger")).unwrap(),
         }
         fs::write(&journal, bytes).unwrap();
@@ -489,7 +531,7 @@ fn lost_batches_are_reported_until_accepted() {
             assert!(open_with(&directory, true).is_err(), "fault {fault}");
             let store = open_with(&directory, false).unwrap();
             assert_eq!(store.log_stats().unwrap().lost_count, 1);
-            assert_eq!(store.stats().key_count, kept_count);
+            assert_eq!(store.stats().key_count, kept_count, "fault {fault}");
         }
         let mut store = open_with(&directory, false).unwrap();
         store.accept_loss();

@@ -13,7 +13,8 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,7 @@ use gridkv_cluster::Token;
 use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
+use super::recovery::files::has_missing_files;
 use super::trees::{DiskUsage, Trees};
 use super::undo::ReplacedValue;
 use crate::backend::{LogPosition, Ticket};
@@ -45,6 +47,9 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum free space required for such an attempt.
 const FLUSH_BYTES_MIN: u64 = 64 << 20;
+/// Minimum interval between searches for missing files, which take at most this share of the time.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FILE_CHECK_DIVISOR: u32 = 100;
 
 /// Opens the trees on a temporary thread, because fjall's threads inherit its affinity. They keep
 /// the normal priority: startup and writes wait for them, so a busy machine must not starve them.
@@ -154,11 +159,13 @@ impl ReplySender {
 pub(super) struct Writer {
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
+    has_missing_files: Arc<AtomicBool>,
 }
 
 impl Writer {
     pub(super) fn start(trees: Trees, ledger: Ledger, replies: ReplySender) -> io::Result<Self> {
         let (jobs, receiver) = crossbeam_channel::unbounded();
+        let has_missing_files = Arc::default();
         let state = WriterState {
             trees,
             ledger,
@@ -168,12 +175,20 @@ impl Writer {
             space_check: None,
             reclaimed_through: LogPosition::default(),
             reclaimed_at: None,
+            file_check_at: Instant::now() + FILE_CHECK_INTERVAL,
+            suspects_missing_files: false,
+            has_missing_files: Arc::clone(&has_missing_files),
         };
         let thread = thread::Builder::new().name("lsm-write".to_owned()).spawn(move || {
             reset_affinity();
             state.run(&receiver);
         })?;
-        Ok(Self { jobs: Some(jobs), thread: Some(thread) })
+        Ok(Self { jobs: Some(jobs), thread: Some(thread), has_missing_files })
+    }
+
+    /// Returns true while files of the store are missing.
+    pub(super) fn has_missing_files(&self) -> bool {
+        self.has_missing_files.load(Ordering::Relaxed)
     }
 
     pub(super) fn send(&self, job: Job) {
@@ -203,20 +218,23 @@ struct WriterState {
     /// The write position and the time at which space was last reclaimed.
     reclaimed_through: LogPosition,
     reclaimed_at: Option<Instant>,
+    /// The time of the next search for missing files, and the result of the last.
+    file_check_at: Instant,
+    suspects_missing_files: bool,
+    has_missing_files: Arc<AtomicBool>,
 }
 
 impl WriterState {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
-            let job = match self.sync_deadline {
-                None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(at) => jobs.recv_deadline(at),
-            };
-            let result = match job {
+            self.check_files();
+            let sync_deadline = self.sync_deadline.filter(|at| *at <= self.file_check_at);
+            let result = match jobs.recv_deadline(sync_deadline.unwrap_or(self.file_check_at)) {
                 Ok(job) => catch_panic(|| self.execute(job)),
+                Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() => Ok(()),
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
                 Err(RecvTimeoutError::Disconnected) => {
-                    if let Err(error) = self.ledger.close(&self.trees) {
+                    if let Err(error) = self.close() {
                         tracing::error!(
                             %error,
                             "cannot sync an LSM store at shutdown; its last writes may be lost"
@@ -230,6 +248,34 @@ impl WriterState {
                 return self.replies.send(Completion::Failed(error));
             }
         }
+    }
+
+    /// Searches for missing files if that is due. Only two searches in a row are conclusive.
+    fn check_files(&mut self) {
+        let started_at = Instant::now();
+        if started_at < self.file_check_at {
+            return;
+        }
+        let is_ledger_missing = self.ledger.restore_file();
+        let is_suspected = has_missing_files(&self.trees);
+        let was_suspected = std::mem::replace(&mut self.suspects_missing_files, is_suspected);
+        let is_missing = is_ledger_missing || (is_suspected && was_suspected);
+        if !self.has_missing_files.swap(is_missing, Ordering::Relaxed) && is_missing {
+            tracing::error!(
+                path = %self.trees.records.path().display(),
+                "a file in use was removed; a clean shutdown saves the data of a journal, but not \
+                 that of a table"
+            );
+        }
+        let pause = FILE_CHECK_INTERVAL.max(started_at.elapsed() * FILE_CHECK_DIVISOR);
+        self.file_check_at = Instant::now() + pause;
+    }
+
+    fn close(&mut self) -> fjall::Result<()> {
+        self.ledger.restore_file();
+        self.ledger.close(&self.trees)?;
+        // Once the memtables are flushed, no journal is needed.
+        if has_missing_files(&self.trees) { self.trees.flush() } else { Ok(()) }
     }
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {

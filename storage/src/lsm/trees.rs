@@ -10,15 +10,13 @@ use fjall::{
 };
 use gridkv_cluster::Slot;
 
-use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, Totals, split_tree_key};
+use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
 use crate::backend::HeadKey;
 
 /// Maximum time to wait for the memtables to be flushed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
 /// Each compaction empties a quarter of the value files that are worth it.
 const RECLAIM_PASS_COUNT_MAX: usize = 8;
-/// The trees of a store, and the one in which fjall lists them.
-const TREE_COUNT: usize = 8;
 /// Bits per key in the Bloom filters.
 const FILTER_BITS: f32 = 10.0;
 
@@ -68,19 +66,6 @@ impl Trees {
         Ok(Self { database, records, values, expiries, names, heads, undo, state })
     }
 
-    /// Returns true if each tree in a directory has the file that names its current version.
-    pub(super) fn are_present(directory: &Path) -> io::Result<bool> {
-        let entries = match std::fs::read_dir(directory.join("keyspaces")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            entries => entries?,
-        };
-        let mut count = 0;
-        for entry in entries {
-            count += usize::from(entry?.path().join("current").exists());
-        }
-        Ok(count >= TREE_COUNT)
-    }
-
     /// Reads the store's state. Returns `None` for a new store.
     pub(super) fn read_state(&self) -> fjall::Result<Option<StoreState>> {
         let Some(bytes) = self.state.get(STATE_KEY)? else { return Ok(None) };
@@ -89,21 +74,6 @@ impl Trees {
         state.map(Some).map_err(|_| {
             io::Error::other("the store was written by an incompatible version of GridKV").into()
         })
-    }
-
-    /// Makes the totals and the highest version of `state` match the records. Reads all of them.
-    pub(super) fn recount(&self, state: &mut StoreState) -> fjall::Result<()> {
-        state.totals = Totals::default();
-        for guard in self.records.iter() {
-            let (tree_key, record) = guard.into_inner()?;
-            let (_, key) = split_tree_key(&tree_key).ok_or(DecodeError)?;
-            let stored = StoredRecord::decode(record, key)?;
-            let key = stored.key(key);
-            let meta = stored.meta(key.len());
-            state.totals.add(key, &meta);
-            state.version_max = state.version_max.max(meta.version);
-        }
-        Ok(())
     }
 
     /// Reads the heads in key order.
@@ -168,8 +138,9 @@ impl Trees {
         self.state.rotate_memtable().map(drop)
     }
 
-    fn all(&self) -> [&Keyspace; 6] {
-        [&self.records, &self.values, &self.expiries, &self.names, &self.heads, &self.state]
+    pub(super) const fn all(&self) -> [&Keyspace; 7] {
+        let Self { records, values, expiries, names, heads, undo, state, .. } = self;
+        [records, values, expiries, names, heads, undo, state]
     }
 
     /// Flushes the memtables to disk. Stops waiting, without an error, after [`FLUSH_TIME_MAX`].

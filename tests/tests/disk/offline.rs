@@ -84,7 +84,7 @@ fn check_explains_an_unreadable_directory() {
         ServerProcess::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
     program.connect().cmd_ok("SET key value");
     assert!(program.terminate().success());
-    assert!(refused(&other).contains("a backend other than"));
+    assert!(check(&other, &[]).assert_success().contains("intact: 1 keys"));
 }
 
 /// The CLI checks and restores a snapshot of a running node.

@@ -79,11 +79,6 @@ impl Shard {
         self.replica.store_mut().accept_loss();
     }
 
-    /// See [`Log::has_ledger`](gridkv_storage::Log::has_ledger).
-    pub fn has_ledger(&self) -> bool {
-        self.replica.store().has_ledger()
-    }
-
     /// Returns true while the store has damage or a loss that has not been repaired.
     pub fn is_damaged(&self) -> bool {
         let log = self.replica.store().log_stats().unwrap_or_default();

@@ -38,7 +38,6 @@ impl<T: Clone> Barrier<T> {
 /// One core's part in the recovery.
 pub(super) struct Recovery {
     is_first_core: bool,
-    has_ledgers: Barrier<bool>,
     markers: Barrier<Vec<ShardMarkers>>,
     rolled_back: Barrier<()>,
     retired: Barrier<bool>,
@@ -47,10 +46,9 @@ pub(super) struct Recovery {
 impl Recovery {
     pub(super) fn for_cores(count: usize) -> impl Iterator<Item = Self> {
         let barriers = Barrier::for_cores(count).into_iter().zip(Barrier::for_cores(count));
-        let barriers = barriers.zip(Barrier::for_cores(count)).zip(Barrier::for_cores(count));
-        barriers.enumerate().map(|(core, (((markers, rolled_back), retired), has_ledgers))| Self {
+        let barriers = barriers.zip(Barrier::for_cores(count));
+        barriers.enumerate().map(|(core, ((markers, rolled_back), retired))| Self {
             is_first_core: core == 0,
-            has_ledgers,
             markers,
             rolled_back,
             retired,
@@ -65,12 +63,12 @@ impl Recovery {
         data: &DataDir,
         started_at: std::time::Instant,
     ) -> Result<(), Box<dyn Error>> {
-        let has_ledgers = self.has_ledgers.exchange(&core.shards.iter().all(Shard::has_ledger))?;
-        if self.is_first_core && !has_ledgers.contains(&false) {
-            data.require_ledgers();
-        }
         let own: Vec<_> = core.shards.stores().map(Store::read_markers).collect();
         let point = RecoveryPoint::of(&self.markers.exchange(&own)?.concat());
+        if self.is_first_core {
+            // All stores are open, and none can acknowledge a write before the next barrier.
+            data.record_progress();
+        }
         let run_disk = &mut || {
             // A store may wait for a timer or for one of its threads instead of the disk.
             std::thread::sleep(Duration::from_millis(1));

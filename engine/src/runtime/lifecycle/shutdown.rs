@@ -34,6 +34,7 @@ impl CoreThreads {
             threads: take(&mut self.threads),
             hosted_core: self.hosted_core.take(),
             socket_files: self.socket_files.take(),
+            progress_recorder: self.progress_recorder.take(),
             data: self.data.take(),
         }
     }
@@ -48,6 +49,7 @@ impl CoreThreads {
             // In a forked child, the threads, socket files and directory lock belong to the parent.
             forget(take(&mut self.threads));
             forget(self.socket_files.take());
+            forget(self.progress_recorder.take());
             forget(self.data.take());
             forget(Arc::clone(&self.node));
             return Ok(());
@@ -61,6 +63,9 @@ impl CoreThreads {
         }
         let has_hung_core = result.as_ref().is_err_and(|error| !error.hung.is_empty());
         self.node.background.iter().for_each(|work| work.stop(has_hung_core));
+        if let Some(recorder) = self.progress_recorder.take().filter(|_| !has_hung_core) {
+            recorder.finish();
+        }
         if let Some(cluster) = self.node.cluster {
             cluster.close(&self.node, result.is_ok());
         }

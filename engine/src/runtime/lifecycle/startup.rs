@@ -29,7 +29,7 @@ use crate::runtime::caller::Caller;
 use crate::runtime::calls::undelivered::Undelivered;
 use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
-use crate::runtime::data::{DataDir, random_secret};
+use crate::runtime::data::{DataDir, ProgressRecorder, random_secret};
 use crate::runtime::event_loop::{self, WakeFds};
 use crate::runtime::executor::{self, Executor, Priority};
 use crate::runtime::lifecycle::build::build_core;
@@ -78,6 +78,7 @@ pub(crate) struct CoreThreads {
     pub(super) hosted_core: Option<usize>,
     /// Removed once no core is listening.
     pub(super) socket_files: Option<Guard>,
+    pub(super) progress_recorder: Option<ProgressRecorder>,
     /// Dropped last, so that the data directory stays locked while a core runs.
     pub(crate) data: Option<Arc<DataDir>>,
 }
@@ -200,7 +201,7 @@ impl CoreThreads {
             config,
         });
         let hosted_core = (last_core == LastCore::CallerThread).then_some(core_count - 1);
-        let mut threads = Self { node, threads: Vec::new(), hosted_core, data, socket_files };
+        let mut threads = Self::new(node, hosted_core, data, socket_files);
         let hosted = threads.start_cores::<D>(
             mailboxes,
             &listeners,
@@ -212,6 +213,15 @@ impl CoreThreads {
         Ok((threads, hosted))
     }
 
+    const fn new(
+        node: Arc<Node>,
+        hosted_core: Option<usize>,
+        data: Option<Arc<DataDir>>,
+        socket_files: Option<Guard>,
+    ) -> Self {
+        Self { node, threads: Vec::new(), hosted_core, data, socket_files, progress_recorder: None }
+    }
+
     /// Starts all cores and waits until each has reported the result of its startup.
     fn start_cores<D: Driver>(
         &mut self,
@@ -221,6 +231,9 @@ impl CoreThreads {
         registry: Registry,
         services: Vec<Service>,
     ) -> Result<Option<HostedCore>, OpenError> {
+        let data = self.data.clone().filter(|_| self.node.config.is_on_disk());
+        let recorder = data.map(ProgressRecorder::start).transpose();
+        self.progress_recorder = recorder.map_err(|error| core_error(0, &error))?;
         let registry = Arc::new(registry);
         let services: Arc<[Service]> = services.into();
         let (result_sender, result_receiver) = crossbeam_channel::unbounded();

@@ -34,6 +34,7 @@ use super::port::{CompletedWork, Inbox, IoPort, Operation};
 use super::{
     Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, assert_aligned, is_out_of_space,
 };
+use crate::atomic_file::set_aside;
 
 /// The `statfs` magic numbers of copy-on-write file systems: btrfs, bcachefs and ZFS.
 const COPY_ON_WRITE_FILE_SYSTEMS: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45_1a4e, 0x2fc1_2fc1];
@@ -450,6 +451,13 @@ impl Disk for DirectDisk {
 
     fn files(&self) -> Vec<(FileId, u64)> {
         self.initial_files.clone()
+    }
+
+    fn set_aside(&mut self, file: FileId) -> io::Result<()> {
+        set_aside(&self.path.join(file.name()))?;
+        self.files.remove(&file);
+        self.initial_files.retain(|(id, _)| *id != file);
+        Ok(())
     }
 
     fn release_space(&mut self, bytes: u64) -> bool {

@@ -5,8 +5,9 @@ use super::*;
 use crate::disk::{BLOCK_BYTES, FileId};
 use crate::file::format::ledger::Ledger;
 
-const STRICT: LossPolicy = LossPolicy { expects_ledger: true, is_fatal: true };
-const LENIENT: LossPolicy = LossPolicy { is_fatal: false, ..STRICT };
+/// Whether a loss is fatal.
+const STRICT: bool = true;
+const LENIENT: bool = false;
 
 fn damage_file(disk: &SimulatedDisk, rng: &mut Rng) {
     let Some((file, bytes)) = rng.choice(disk.files()) else { return };
@@ -188,7 +189,9 @@ fn crash_at_any_point_reports_no_loss() {
             run.tick();
             let image = SimulatedDisk::from_image(seed, Faults::NONE, &run.disk.snapshot_image());
             let disk = std::mem::replace(&mut run.disk, image);
+            let lineage = run.lineage.borrow().clone();
             assert_eq!(run.open_with(STRICT).unwrap().1.damages, []);
+            run.lineage.replace(lineage);
             run.disk = disk;
         }
     }
@@ -211,7 +214,9 @@ fn ledger_grows_across_crashes() {
     };
     fill(&mut run, capacity);
     let image = run.disk.snapshot_image();
+    let progress = run.lineage.borrow().latest();
     for step_count in (0..40).step_by(2) {
+        run.lineage.replace(crate::Lineage::new(1, 10, progress));
         run.disk = SimulatedDisk::from_image(step_count, Faults::NONE, &image);
         run.restart_strictly();
         for _ in 0..step_count {

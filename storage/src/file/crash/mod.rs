@@ -122,6 +122,8 @@ struct Simulation {
     store: FileStorage<SimulatedDisk>,
     file_options: FileOptions,
     options: Options,
+    /// The lineage of the last attempt to open the store.
+    lineage: std::cell::RefCell<crate::Lineage>,
     model: BTreeMap<Vec<u8>, History>,
     heads: BTreeMap<HeadKey, heads::HeadHistory>,
     /// Atomic batches: the first version of each, and its keys.
@@ -171,6 +173,7 @@ impl Simulation {
             store,
             file_options,
             options,
+            lineage: crate::Lineage::new(1, 0, Some(Default::default())).into(),
             model: BTreeMap::new(),
             heads: BTreeMap::new(),
             batches: Vec::new(),
@@ -454,12 +457,19 @@ impl Simulation {
     }
 
     fn open(&self) -> OpenResult {
-        let expects_ledger = !self.disk.files().is_empty();
-        self.open_with(LossPolicy { expects_ledger, is_fatal: false })
+        self.open_with(false)
     }
 
-    fn open_with(&self, policy: LossPolicy) -> OpenResult {
+    /// Opens the store in a new run. The manifest has recorded two of three runs before they ended.
+    fn open_with(&self, is_fatal: bool) -> OpenResult {
+        let previous = self.lineage.take();
+        let run = previous.stamp(0).progress.run + 1;
+        let is_recorded = !run.is_multiple_of(3) || previous.recorded().is_none();
+        let recorded = if is_recorded { previous.latest() } else { previous.recorded() };
+        let lineage = crate::Lineage::new(1, run, recorded);
+        self.lineage.replace(lineage.clone());
         let (disk, file_options) = (self.disk.clone(), self.file_options.clone());
+        let policy = LossPolicy { lineage, is_fatal };
         FileStorage::open_with(disk, file_options, &self.options, self.now, policy)
     }
 
@@ -494,6 +504,7 @@ impl Simulation {
     }
 
     fn reset(&mut self) {
+        self.lineage.take();
         self.disk = SimulatedDisk::new(self.rng.u64(..), Faults::NONE);
         self.store = self.open().expect("an empty, fault-free disk can be opened").0;
         self.model.clear();

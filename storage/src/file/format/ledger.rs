@@ -4,13 +4,13 @@
 //! ```text
 //!  file      | sector | sector | ... | a copy of all sectors |
 //!
-//!  sector    0          8       16       24          36          48                512
-//!            +----------+-------+--------+-----------+-----------+-------+-- ... --+
-//!            | checksum | has   | expiry | swept     | collected | entry |         |
-//!            |          | loss  | cutoff | version   | version   |       |         |
-//!            +----------+-------+--------+-----------+-----------+-------+-- ... --+
+//!  sector    0          8       16       24          36          48      80                512
+//!            +----------+-------+--------+-----------+-----------+-------+-------+-- ... --+
+//!            | checksum | has   | expiry | swept     | collected | stamp | entry |         |
+//!            |          | loss  | cutoff | version   | version   |       |       |         |
+//!            +----------+-------+--------+-----------+-----------+-------+-------+-- ... --+
 //!
-//!  entry     | segment, 4 (0 for none) | durable end, with the condition in its low bits, 4 |
+//!  entry     | segment, 4 (0 for none) | durable end, with the condition in its low bits, 4 | run, 4 |
 //! ```
 //!
 //! The position of an entry is the number of its file. The checksum is seeded with the size of the
@@ -27,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at};
 use crate::disk::{BLOCK_BYTES, Buffer, FileId, zeroed};
+use crate::lineage::Stamp;
 
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -34,8 +35,9 @@ const HAS_LOSS_AT: usize = 8;
 const CUTOFF_AT: usize = 16;
 const SWEPT_AT: usize = 24;
 const COLLECTED_AT: usize = 36;
-const ENTRIES_AT: usize = 48;
-const ENTRY_BYTES: usize = 8;
+const STAMP_AT: usize = 48;
+const ENTRIES_AT: usize = STAMP_AT + Stamp::BYTES;
+const ENTRY_BYTES: usize = 12;
 const ENTRIES_PER_SECTOR: usize = (SECTOR_BYTES - ENTRIES_AT) / ENTRY_BYTES;
 /// The end of a commit is a multiple of the block size, which leaves these bits unused.
 const CONDITION_MASK: u32 = BLOCK_BYTES as u32 - 1;
@@ -57,6 +59,8 @@ pub(crate) struct LedgerEntry {
     /// Its commits are durable at least up to this offset.
     pub(crate) end: u32,
     pub(crate) condition: Condition,
+    /// The run in the segment's header.
+    pub(crate) run: u32,
 }
 
 /// The dead records that a store was free to remove from its index. Recovery leaves them out.
@@ -84,6 +88,7 @@ pub(crate) struct Ledger {
     /// True if a recovery has found a loss that has not been accepted yet.
     pub(crate) has_loss: bool,
     pub(crate) reclaimed: Reclaimed,
+    pub(crate) stamp: Stamp,
 }
 
 impl Ledger {
@@ -116,10 +121,12 @@ impl Ledger {
             put_u64(sector, CUTOFF_AT, self.reclaimed.cutoff.as_millis());
             put_version(sector, SWEPT_AT, self.reclaimed.swept);
             put_version(sector, COLLECTED_AT, self.reclaimed.collected);
+            sector[STAMP_AT..ENTRIES_AT].copy_from_slice(&self.stamp.encode());
             for field in sector[ENTRIES_AT..].chunks_exact_mut(ENTRY_BYTES) {
                 if let Some(Some(entry)) = entries.next() {
                     put_u32(field, 0, entry.segment.0);
                     put_u32(field, 4, entry.end & !CONDITION_MASK | entry.condition as u32);
+                    put_u32(field, 8, entry.run);
                 }
             }
             put_u64(sector, 0, checksum(sector, seed));
@@ -141,6 +148,7 @@ impl Ledger {
                 swept: version_at(sector, SWEPT_AT),
                 collected: version_at(sector, COLLECTED_AT),
             };
+            ledger.stamp = Stamp::decode(&sector[STAMP_AT..])?;
             ledger.entries.extend(sector[ENTRIES_AT..].chunks_exact(ENTRY_BYTES).map(decode_entry));
         }
         Some(ledger)
@@ -158,5 +166,6 @@ fn decode_entry(field: &[u8]) -> Option<LedgerEntry> {
         2 => Condition::Incomplete,
         _ => Condition::Damaged,
     };
-    (segment.0 > 0).then_some(LedgerEntry { segment, end: packed & !CONDITION_MASK, condition })
+    let (end, run) = (packed & !CONDITION_MASK, u32_at(field, 8));
+    (segment.0 > 0).then_some(LedgerEntry { segment, end, condition, run })
 }

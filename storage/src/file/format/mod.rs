@@ -12,11 +12,11 @@
 //!                                   | check- | magic  | format | segment|
 //!                                   | sum    |        |        |        |
 //!                                   +--------+--------+--------+--------+
-//!                                   24           40       56         72      80       84      92
-//!                                   +------------+--------+----------+-------+--------+-------+
-//!                                   | highest    | floor  | unused   | token | file   | prior |
-//!                                   | version    |        |          | key   | size   | end   |
-//!                                   +------------+--------+----------+-------+--------+-------+
+//!                                   24        40      60    64      72      80       84      92
+//!                                   +---------+-------+-----+-------+-------+--------+-------+
+//!                                   | highest | floor | run | owner | token | file   | prior |
+//!                                   | version |       |     |       | key   | size   | end   |
+//!                                   +---------+-------+-----+-------+-------+--------+-------+
 //!
 //!  commit, block-aligned            0        8        12       16       20       24
 //!                                   +--------+--------+--------+--------+--------+
@@ -85,12 +85,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::offsets::{commit, entry, header, record, trailer};
 pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
+use crate::lineage::NO_OWNER;
 
 /// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 9;
 /// The oldest readable format. Later formats only add value types and record kinds, which older
 /// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
+const FIRST_FORMAT_WITH_OWNER: u32 = 9;
 /// Maximum size of an oversized segment, which holds a record or batch above the segment size.
 pub(crate) const FILE_BYTES_MAX: usize = 1 << 31;
 /// Alignment of records, in bytes.
@@ -261,6 +263,10 @@ pub(crate) struct SegmentHeader {
     pub(crate) version_max: Version,
     /// Keys without a record have no version above this one.
     pub(crate) floor: Version,
+    /// Identifies the data directory and the shard.
+    pub(crate) owner: u64,
+    /// Part of the id of the run that wrote the header. Copies of a directory differ in it.
+    pub(crate) run: u32,
     /// Id of the hash key with which the tokens in the table of contents were computed.
     pub(crate) token_key_id: u64,
     pub(crate) file_bytes: u32,
@@ -289,6 +295,8 @@ impl SegmentHeader {
         put_u32(header, header::SEGMENT, self.segment.map_or(NO_SEGMENT, |segment| segment.0));
         put_version(header, header::VERSION_MAX, self.version_max);
         put_version(header, header::FLOOR, self.floor);
+        put_u32(header, header::RUN, self.run);
+        put_u64(header, header::OWNER, self.owner);
         put_u64(header, header::TOKEN_KEY_ID, self.token_key_id);
         put_u32(header, header::FILE_BYTES, self.file_bytes);
         // Segments are numbered from 1, so zero means none.
@@ -317,12 +325,15 @@ pub(crate) fn parse_header(block: &[u8]) -> HeaderBlock {
         return HeaderBlock::Damaged;
     }
     let segment = u32_at(block, header::SEGMENT);
+    let has_owner = format >= FIRST_FORMAT_WITH_OWNER;
     let prior_segment = SegmentId(u32_at(block, header::PRIOR_SEGMENT));
     let prior_end = LogLocation::new(prior_segment, u32_at(block, header::PRIOR_OFFSET));
     HeaderBlock::Valid(SegmentHeader {
         segment: (segment != NO_SEGMENT).then_some(SegmentId(segment)),
         version_max: version_at(block, header::VERSION_MAX),
         floor: version_at(block, header::FLOOR),
+        owner: if has_owner { u64_at(block, header::OWNER) } else { NO_OWNER },
+        run: if has_owner { u32_at(block, header::RUN) } else { 0 },
         token_key_id: u64_at(block, header::TOKEN_KEY_ID),
         file_bytes: u32_at(block, header::FILE_BYTES),
         prior_end: (prior_end.segment > SegmentId(0)).then_some(prior_end),

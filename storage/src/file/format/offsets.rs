@@ -6,6 +6,8 @@ pub(crate) mod header {
     pub(in crate::file) const SEGMENT: usize = 20;
     pub(in crate::file) const VERSION_MAX: usize = 24;
     pub(in crate::file) const FLOOR: usize = 40;
+    pub(in crate::file) const RUN: usize = 60;
+    pub(in crate::file) const OWNER: usize = 64;
     pub(in crate::file) const TOKEN_KEY_ID: usize = 72;
     pub(in crate::file) const FILE_BYTES: usize = 80;
     pub(in crate::file) const PRIOR_SEGMENT: usize = 84;

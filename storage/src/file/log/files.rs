@@ -318,7 +318,17 @@ impl<D: Disk> Wal<D> {
     const fn header(&self, segment: Option<SegmentId>, file_bytes: u32) -> SegmentHeader {
         let Self { version_max, floor, token_key_id, prior_end, .. } = *self;
         let prior_end = if segment.is_some() { prior_end } else { None };
-        SegmentHeader { segment, version_max, floor, token_key_id, file_bytes, prior_end }
+        let (owner, run) = (self.ledger.owner(), self.ledger.run());
+        SegmentHeader {
+            segment,
+            version_max,
+            floor,
+            owner,
+            run,
+            token_key_id,
+            file_bytes,
+            prior_end,
+        }
     }
 
     /// Handles the completion of a header write. The file becomes the active one or the spare.

@@ -11,6 +11,7 @@
 //!
 //! The WAL of an earlier release runs without a ledger while its disk is too full to create one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use super::{FileMeta, FileState, Purpose, Wal};
 use crate::disk::{Disk, FileId, Op, is_out_of_space};
 use crate::file::format::ledger::{Condition, Ledger, LedgerEntry, Reclaimed};
 use crate::file::format::{DATA_START, LogLocation, SegmentId};
+use crate::lineage::{Lineage, Progress};
 
 /// Time after which a change is recorded if nothing waits for it.
 const REFRESH_DELAY: Duration = Duration::from_secs(1);
@@ -46,17 +48,40 @@ pub(in crate::file) struct LedgerWriter {
     end: LogLocation,
     has_loss: bool,
     reclaimed: Reclaimed,
+    lineage: Lineage,
+    /// The progress in the last stamp.
+    progress: Progress,
+    /// The run of each segment that recovery has found.
+    earlier_runs: BTreeMap<SegmentId, u32>,
     /// True if a free file has been deleted to make space for the next write.
     has_made_space: bool,
 }
 
 impl LedgerWriter {
     pub(in crate::file) fn new(
-        file: Option<LedgerFile>,
+        found: Option<&(LedgerFile, Ledger)>,
         obsolete: Option<FileId>,
-        reclaimed: Reclaimed,
+        lineage: Lineage,
+        earlier_runs: BTreeMap<SegmentId, u32>,
     ) -> Self {
-        Self { file, obsolete, reclaimed, ..Self::default() }
+        let file = found.map(|(file, _)| *file);
+        let reclaimed = found.map(|(_, it)| it.reclaimed).unwrap_or_default();
+        let progress = found.map(|(_, it)| it.stamp.progress).unwrap_or_default();
+        Self { file, obsolete, reclaimed, lineage, progress, earlier_runs, ..Self::default() }
+    }
+
+    pub(super) const fn owner(&self) -> u64 {
+        self.lineage.owner()
+    }
+
+    /// Returns the run for the headers of new segments.
+    pub(super) const fn run(&self) -> u32 {
+        self.lineage.run() as u32
+    }
+
+    /// Identifies the shard and the run of the last stamp.
+    pub(in crate::file) const fn writer_id(&self) -> u64 {
+        self.lineage.owner() ^ self.progress.run
     }
 
     pub(in crate::file) const fn reclaimed(&self) -> Reclaimed {
@@ -126,7 +151,8 @@ impl LedgerWriter {
         };
         let end = if file.id == self.end.segment { self.end.offset } else { file.data_end };
         let is_listed = (SegmentId(1)..=self.end.segment).contains(&file.id);
-        is_listed.then_some(LedgerEntry { segment: file.id, end, condition })
+        let run = self.earlier_runs.get(&file.id).copied().unwrap_or(self.run());
+        is_listed.then_some(LedgerEntry { segment: file.id, end, condition, run })
     }
 }
 
@@ -215,7 +241,10 @@ impl<D: Disk> Wal<D> {
         writer.due_at = None;
         writer.end = writer.end.max(self.durable_end);
         let entries = self.files.iter().map(|file| writer.entry_for(file.as_ref()?)).collect();
-        let ledger = Ledger { entries, has_loss: writer.has_loss, reclaimed: writer.reclaimed };
+        let stamp = writer.lineage.stamp(writer.progress.number + 1);
+        writer.progress = stamp.progress;
+        let LedgerWriter { has_loss, reclaimed, .. } = *writer;
+        let ledger = Ledger { entries, has_loss, reclaimed, stamp };
         let buffer = writer.in_flight.insert(ledger).encode(file.bytes);
         let op = Op::Write { file: file.id, offset: 0, buffer, is_durable: true };
         self.submit(Purpose::Ledger(file), op);
@@ -228,6 +257,9 @@ impl<D: Disk> Wal<D> {
             Ok(()) if self.ledger.file != Some(file) => {}
             Ok(()) => {
                 self.on_writable();
+                if let Some(ledger) = &written {
+                    self.ledger.lineage.on_durable(ledger.stamp);
+                }
                 self.ledger.durable = written;
                 self.ledger.has_made_space = false;
                 if let Some(obsolete) = self.ledger.obsolete

@@ -29,16 +29,21 @@ use super::recovery::inventory::{Expected, read};
 use super::recovery::scan::{Scan, scan, scan_records};
 use super::recovery::{RecoveryOptions, RecoveryReport};
 use super::{FileOptions, FileStorage};
+use crate::atomic_file::UNUSABLE;
 use crate::backend::{
-    Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Tombstones,
+    Durability, Error, Eviction, Keyspace as _, Log as _, LossPolicy, Options, Records as _,
+    Tombstones,
 };
-use crate::directory::{Directory, DirectoryError, LSM_DIRECTORY, SnapshotInfo};
+use crate::directory::{Directory, DirectoryError, SnapshotInfo};
 use crate::disk::{
     BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, parse_file_name,
 };
+use crate::lineage::Lineage;
 
 /// A minimal cache, because an offline store serves no reads.
 const CACHE_BYTES: u64 = 64 << 10;
+/// Describes a shard of a snapshot that differs from its digest.
+const REPLACED: &str = "a segment, which is not the one that the snapshot was taken with";
 
 /// The result of checking a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -115,7 +120,7 @@ pub enum OfflineError {
         /// The reason why the shard could not be opened.
         source: RecoveryError,
     },
-    /// The manifest of the new directory could not be written.
+    /// The metadata of a directory could not be read or written.
     #[error(transparent)]
     Manifest(#[from] DirectoryError),
     /// The files of a shard could not be fetched.
@@ -172,21 +177,29 @@ pub(super) fn recover_shard(
     let expected = match (Directory::is_snapshot(directory.path()), directory.has_extents()) {
         (true, true) => Expected::SealedSegments,
         (true, false) => Expected::Headers,
-        // Another backend has a ledger of its own.
-        (false, true) if !path.join(LSM_DIRECTORY).exists() => Expected::Ledger,
-        (false, _) => Expected::Nothing,
+        (false, _) => Expected::Ledger,
     };
-    let recovery = RecoveryOptions { cut, is_offline: true, expected };
+    let lineage = directory.lineage(index);
+    let recovery = RecoveryOptions { cut, is_offline: true, expected, lineage };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
-    FileStorage::recover(disk, file_options(directory, &path), &options, recovery)
-        .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
+    let (mut store, mut report) =
+        FileStorage::recover(disk, file_options(directory, &path), &options, recovery).map_err(
+            |source| OfflineError::Open { directory: path.display().to_string(), source },
+        )?;
+    if report.damages.is_empty() && directory.has_replaced_segments(index)? {
+        let part = DamagedPart::UnknownRecords(REPLACED);
+        report.damages.push(Damage::new(path.display().to_string(), None, 0, 0, part));
+        store.lost_count += 1;
+    }
+    Ok((store, report))
 }
 
 /// Returns true if the shards of a directory contain only this backend's files.
 #[must_use]
 pub fn is_file_backend(directory: &Directory) -> bool {
     let is_log = |entry: std::io::Result<std::fs::DirEntry>| {
-        entry.is_ok_and(|it| parse_file_name(&it.file_name().to_string_lossy()).is_some())
+        let name = entry.map(|it| it.file_name().to_string_lossy().into_owned());
+        name.is_ok_and(|it| it == UNUSABLE || parse_file_name(&it).is_some())
     };
     (0..directory.shard_count()).all(|index| {
         std::fs::read_dir(directory.shard_path(index)).is_ok_and(|mut it| it.all(is_log))
@@ -487,7 +500,8 @@ pub struct ShardCopy<D> {
 
 impl<D: Disk + Clone> ShardCopy<D> {
     fn open(&self, cut: Timestamp) -> Result<(FileStorage<D>, RecoveryReport), OfflineError> {
-        let recovery = RecoveryOptions { cut, is_offline: true, expected: Expected::Nothing };
+        let (expected, lineage) = (Expected::Ledger, Lineage::default());
+        let recovery = RecoveryOptions { cut, is_offline: true, expected, lineage };
         FileStorage::recover(self.disk.clone(), self.setup.clone(), &self.options, recovery)
             .map_err(|source| OfflineError::Open {
                 directory: self.setup.directory.clone(),
@@ -553,9 +567,7 @@ impl<D: Disk> MergeSource<'_, D> {
             restored.payload_bytes += stats.payload_bytes;
         }
         targets.iter_mut().try_for_each(TargetShard::close)?;
-        if targets.iter().all(|it| it.store.has_ledger()) {
-            to.require_ledgers()?;
-        }
+        to.record_progress()?;
         Ok(restored)
     }
 
@@ -623,7 +635,8 @@ impl TargetShard {
         let path = to.shard_path(index);
         let disk = open_disk(&path, method)?;
         let options = options(to, index);
-        FileStorage::open(disk, file_options(to, &path), &options, WallTime::EPOCH)
+        let policy = LossPolicy { lineage: to.lineage(index), is_fatal: true };
+        FileStorage::open_with(disk, file_options(to, &path), &options, WallTime::EPOCH, policy)
             .map(|(store, _)| Self { store })
             .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
     }

@@ -40,7 +40,7 @@ const VERSION_MAX_AT: usize = 32;
 const FLOOR_AT: usize = 48;
 const BODY_BYTES_AT: usize = 64;
 const BODY_CHECKSUM_AT: usize = 72;
-const TOKEN_KEY_ID_AT: usize = 96;
+const STORE_ID_AT: usize = 96;
 const HEADER_BYTES: usize = 104;
 
 // Layout of a sealed file's entry in the body, which starts with the file number.
@@ -67,7 +67,8 @@ struct Header {
     body_bytes: u64,
     body_checksum: u64,
     /// Id of the hash key with which the tokens in the index were computed.
-    token_key_id: u64,
+    /// The id of the token key, combined with the id of the ledger's writer by exclusive or.
+    store_id: u64,
 }
 
 impl Header {
@@ -82,7 +83,7 @@ impl Header {
         put_version(&mut block, FLOOR_AT, self.floor);
         put_u64(&mut block, BODY_BYTES_AT, self.body_bytes);
         put_u64(&mut block, BODY_CHECKSUM_AT, self.body_checksum);
-        put_u64(&mut block, TOKEN_KEY_ID_AT, self.token_key_id);
+        put_u64(&mut block, STORE_ID_AT, self.store_id);
         let checksum = xxh3_64(&block[MAGIC_AT..HEADER_BYTES]);
         put_u64(&mut block, 0, checksum);
         block
@@ -101,7 +102,7 @@ impl Header {
             floor: version_at(header, FLOOR_AT),
             body_bytes: u64_at(header, BODY_BYTES_AT),
             body_checksum: u64_at(header, BODY_CHECKSUM_AT),
-            token_key_id: u64_at(header, TOKEN_KEY_ID_AT),
+            store_id: u64_at(header, STORE_ID_AT),
         })
     }
 }
@@ -165,14 +166,14 @@ pub(crate) fn load<D: Disk>(
     file_bytes: u64,
     files: &mut Vec<Option<FileMeta>>,
     segment_max: SegmentId,
-    token_key_id: u64,
+    store_id: u64,
 ) -> Option<Checkpoint> {
     let mut block = zeroed(BLOCK_BYTES);
     disk.read_blocking(FileId::CHECKPOINT, 0, &mut block).ok()?;
     let header = Header::decode(&block)?;
     let file_count = header.file_count as usize;
     let is_current = header.segment_max == segment_max
-        && header.token_key_id == token_key_id
+        && header.store_id == store_id
         && file_count <= files.len()
         && header.body_bytes.next_multiple_of(BLOCK_BYTES as u64) + BLOCK_BYTES as u64
             == file_bytes;
@@ -307,7 +308,7 @@ impl<D: Disk> FileStorage<D> {
             floor: self.floor,
             body_bytes,
             body_checksum,
-            token_key_id: self.token_key.id(),
+            store_id: self.token_key.id() ^ self.log.ledger.writer_id(),
         };
         let op = Op::Write { file, offset: 0, buffer: header.encode(), is_durable: true };
         run_blocking(disk, op).map(|_| ())

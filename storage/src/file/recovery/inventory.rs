@@ -8,18 +8,19 @@ use crate::file::damage::{Damage, DamagedPart};
 use crate::file::error::RecoveryError;
 use crate::file::format::ledger::{Condition, Ledger, LedgerEntry};
 use crate::file::format::{
-    DATA_START, FILE_BYTES_MAX, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN,
-    SegmentHeader, SegmentId, Trailer, parse_header, read_trailer, size_u32, u64_at,
+    CommitHeader, DATA_START, FILE_BYTES_MAX, HEADER_COUNT, HeaderBlock, LogLocation,
+    SEGMENT_BYTES_MIN, SegmentHeader, SegmentId, Trailer, parse_header, read_trailer, size_u32,
+    u64_at,
 };
 use crate::file::index::FILE_COUNT_MAX;
 use crate::file::log::{FileMeta, FileState, LedgerFile, LedgerWriter};
+use crate::lineage::{Lineage, NO_OWNER};
 
 /// What a directory is known to have contained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// The directory may be new, or from a release without ledgers.
+    /// A shard of a data directory: it has a ledger if its [`Lineage`] has recorded any progress.
     #[default]
-    Nothing,
     Ledger,
     /// A snapshot of a release up to 0.4.0: every file has a header.
     Headers,
@@ -37,6 +38,8 @@ pub(crate) struct SegmentInfo {
     pub(crate) trailer: Option<Trailer>,
     /// Id of the hash key used for the tokens in the table of contents; `None` if it is lost.
     pub(crate) token_key_id: Option<u64>,
+    /// The run in its header, or else in the ledger.
+    run: u32,
     /// In the first segment of a run, the location at which the preceding WAL ends.
     pub(crate) prior_end: Option<LogLocation>,
     /// True if one of the two header copies is blank.
@@ -67,10 +70,13 @@ pub(super) struct Inventory {
     pub(crate) segment_max: SegmentId,
     /// Size of the checkpoint file, if one exists.
     pub(super) checkpoint_bytes: Option<u64>,
-    /// Files whose header write was interrupted. They hold no needed data.
+    /// Files whose header write or release was interrupted. They hold no needed data.
     pub(super) torn_files: Vec<FileId>,
     ledger: Option<(LedgerFile, Ledger)>,
+    /// True if the ledger is that of another shard, which then also wrote the files without an owner.
+    has_foreign_ledger: bool,
     expected: Expected,
+    lineage: Lineage,
     /// The maximum size of a file that is not oversized.
     segment_bytes: usize,
 }
@@ -125,9 +131,18 @@ pub(super) fn take_inventory<D: Disk>(
     disk: &mut D,
     segment_bytes: usize,
     expected: Expected,
+    lineage: Lineage,
 ) -> Result<Inventory, RecoveryError> {
-    let ledger = read_ledger(disk)?;
-    let mut inventory = Inventory { ledger, expected, segment_bytes, ..Inventory::default() };
+    let mut ledger = read_ledger(disk)?;
+    let foreign_ledger = ledger.take_if(|(_, it)| lineage.is_foreign(it.stamp.owner()));
+    let mut inventory = Inventory {
+        ledger,
+        has_foreign_ledger: foreign_ledger.is_some(),
+        expected,
+        lineage,
+        segment_bytes,
+        ..Inventory::default()
+    };
     for (file, bytes) in disk.files() {
         if file == FileId::CHECKPOINT {
             inventory.checkpoint_bytes = Some(bytes);
@@ -141,7 +156,10 @@ pub(super) fn take_inventory<D: Disk>(
         }
         inventory.add_file(disk, file, bytes)?;
     }
-    inventory.report_missing(disk);
+    match foreign_ledger {
+        Some((file, _)) => inventory.report_foreign(disk, file.id),
+        None => inventory.report_missing(disk),
+    }
     inventory
         .segments
         .sort_unstable_by_key(|segment| (segment.id, segment.listed.is_none(), segment.file));
@@ -169,12 +187,11 @@ fn read_ledger<D: Disk>(disk: &mut D) -> Result<Option<(LedgerFile, Ledger)>, Re
 impl Inventory {
     /// Returns the state in which the WAL continues the ledger.
     pub(super) fn ledger_writer<D: Disk>(&self, disk: &D) -> LedgerWriter {
-        let found = self.ledger.as_ref().map(|(file, ledger)| (*file, ledger.reclaimed));
-        let (file, reclaimed) = found.unzip();
-        let used = file.map_or(FileId::LEDGERS[0], |it| it.id);
+        let used = self.ledger.as_ref().map_or(FileId::LEDGERS[0], |(file, _)| file.id);
         let mut names = disk.files().into_iter().map(|(id, _)| id);
         let obsolete = names.find(|id| FileId::LEDGERS.contains(id) && *id != used);
-        LedgerWriter::new(file, obsolete, reclaimed.unwrap_or_default())
+        let runs = self.segments.iter().rev().map(|it| (it.id, it.run)).collect();
+        LedgerWriter::new(self.ledger.as_ref(), obsolete, self.lineage.clone(), runs)
     }
 
     /// Returns true if the files may be as a clean shutdown has left them.
@@ -191,6 +208,34 @@ impl Inventory {
     /// Returns true if the ledger proves that a file holds no needed records.
     fn is_unlisted(&self, file: FileId) -> bool {
         self.ledger.as_ref().is_some_and(|(_, it)| it.entries.get(file.0 as usize) == Some(&None))
+    }
+
+    /// Returns true if compaction had replaced this segment. A crash has interrupted the release of
+    /// its file, or the file is an older copy, whose records would resurrect deleted keys.
+    fn is_replaced<D: Disk>(
+        &self,
+        disk: &mut D,
+        file: FileId,
+        id: SegmentId,
+    ) -> Result<bool, RecoveryError> {
+        let listed = || self.ledger.iter().flat_map(|(_, it)| it.numbered_entries());
+        Ok(self.is_unlisted(file)
+            && listed().any(|(_, it)| it.segment > id)
+            && listed().all(|(_, it)| it.segment != id)
+            && CommitHeader::read(id, &read(disk, file, DATA_START as u64, BLOCK_BYTES)?).is_some())
+    }
+
+    /// Returns true if a file was written by another shard, or by a copy of the directory.
+    fn is_foreign(&self, file: FileId, header: &SegmentHeader) -> bool {
+        let current = self.ledger.as_ref().filter(|(_, it)| !self.lineage.is_stale(it.stamp));
+        let listed = current.and_then(|(_, it)| it.entry(file));
+        self.lineage.is_foreign(header.owner)
+            || (header.owner == NO_OWNER && self.has_foreign_ledger)
+            || listed.is_some_and(|it| Some(it.segment) == header.segment && it.run != header.run)
+    }
+
+    fn report_foreign<D: Disk>(&mut self, disk: &D, file: FileId) {
+        self.damages.push(Damage::new(disk.name(file), None, 0, 0, DamagedPart::ForeignFile));
     }
 
     fn is_regular_size(&self, bytes: u64) -> bool {
@@ -243,6 +288,10 @@ impl Inventory {
             }
             HeaderState::Intact(header) | HeaderState::OneBlank(header) => header,
         };
+        if self.is_foreign(file, &header) {
+            self.report_foreign(disk, file);
+            return Ok(());
+        }
         let expected = u64::from(header.file_bytes);
         if bytes > expected || !self.is_valid_size(expected) {
             return Err(RecoveryError::SizeMismatch { file: name, found: bytes, expected });
@@ -254,9 +303,15 @@ impl Inventory {
             self.set_state(file, state, bytes);
             return Ok(());
         };
+        if self.is_replaced(disk, file, id)? {
+            self.torn_files.push(file);
+            self.set_state(file, FileState::Releasing, bytes);
+            return Ok(());
+        }
         let must_be_sealed = self.expected == Expected::SealedSegments;
         let segment = self.add_segment(disk, file, bytes, id)?;
         segment.token_key_id = Some(header.token_key_id);
+        segment.run = header.run;
         segment.prior_end = header.prior_end;
         segment.has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
         if is_truncated || (must_be_sealed && segment.trailer.is_none()) {
@@ -282,7 +337,7 @@ impl Inventory {
             return Ok(());
         }
         let is_new = matches!(header_state, HeaderState::Blank)
-            && matches!(self.expected, Expected::Nothing | Expected::Ledger)
+            && self.expected == Expected::Ledger
             && (!has_data || is_blank_inside(disk, file, bytes)?);
         let state = if is_new && self.is_regular_size(bytes) {
             FileState::Free
@@ -318,6 +373,7 @@ impl Inventory {
             bytes,
             trailer: read_trailer(id, &tail).filter(|_| !meta.damage.is_truncated),
             token_key_id: None,
+            run: self.listed(file).map_or(0, |it| it.run),
             prior_end: None,
             has_blank_copy: false,
             listed: self.listed(file).filter(|it| it.segment == id),
@@ -332,11 +388,14 @@ impl Inventory {
             self.damages.push(Damage::new(disk.name(file), segment, 0, 0, part));
         };
         let Some((ledger_file, ledger)) = &self.ledger else {
-            if self.expected == Expected::Ledger {
+            if self.lineage.recorded().is_some() {
                 report(FileId::LEDGERS[0], None, DamagedPart::Ledger);
             }
             return;
         };
+        if self.lineage.is_stale(ledger.stamp) {
+            report(ledger_file.id, None, DamagedPart::UnknownRecords(Lineage::STALE));
+        }
         if ledger.has_loss {
             report(ledger_file.id, None, DamagedPart::UnacceptedLoss);
         }
@@ -414,6 +473,8 @@ mod tests {
             segment: Some(SegmentId(1)),
             version_max: Version::ZERO,
             floor: Version::ZERO,
+            owner: 3,
+            run: 5,
             token_key_id: 7,
             file_bytes: 1 << 20,
             prior_end: None,

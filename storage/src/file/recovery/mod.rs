@@ -39,7 +39,7 @@ use self::inventory::{Expected, Inventory, SegmentInfo, read, take_inventory};
 use self::read_ahead::ByteRange;
 use self::replay::Recovery;
 use super::compact::Compaction;
-use super::damage::Damage;
+use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::eviction::state::Evictor;
 use super::format::ledger::Condition;
@@ -55,7 +55,8 @@ use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
 use super::{FileOptions, FileStorage};
 use crate::backend::{DataLoss, Keyspace as _, LogPosition, LossPolicy, Options, Stats};
-use crate::disk::{Buffer, Disk, FileId};
+use crate::disk::{Buffer, Disk, FileId, parse_file_name};
+use crate::lineage::Lineage;
 use crate::memory::MemoryStorage;
 
 /// Maximum number of places that the error for a loss names.
@@ -78,13 +79,14 @@ pub struct RecoveryReport {
     pub damages: Vec<Damage>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct RecoveryOptions {
     /// Records with higher timestamps are ignored.
     pub(super) cut: Timestamp,
     /// Set if no node will run on the store: no checkpoint, stricter table of contents checks.
     pub(super) is_offline: bool,
     pub(super) expected: Expected,
+    pub(super) lineage: Lineage,
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -100,7 +102,7 @@ impl<D: Disk> FileStorage<D> {
         options: &Options,
         now: WallTime,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
-        let policy = options.disk.as_ref().map(|it| it.loss).unwrap_or_default();
+        let policy = options.disk.as_ref().map(|it| it.loss.clone()).unwrap_or_default();
         Self::open_with(disk, file_options, options, now, policy)
     }
 
@@ -111,8 +113,8 @@ impl<D: Disk> FileStorage<D> {
         now: WallTime,
         policy: LossPolicy,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
-        let expected = if policy.expects_ledger { Expected::Ledger } else { Expected::Nothing };
-        let all = RecoveryOptions { cut: Timestamp(u64::MAX), is_offline: false, expected };
+        let (cut, expected) = (Timestamp(u64::MAX), Expected::Ledger);
+        let all = RecoveryOptions { cut, is_offline: false, expected, lineage: policy.lineage };
         let (mut store, mut report) = Self::recover(disk, file_options, options, all)?;
         let loss = describe_loss(&store.directory, &report.damages);
         match &loss {
@@ -122,6 +124,7 @@ impl<D: Disk> FileStorage<D> {
             }
             None => {}
         }
+        store.set_foreign_files_aside(&report.damages)?;
         // The ledger need not note a corrupt head, which every recovery finds until it is replaced.
         store.load_heads(&mut report.damages)?;
         store.count_damages(&report.damages);
@@ -139,19 +142,24 @@ impl<D: Disk> FileStorage<D> {
         options: &Options,
         recovery: RecoveryOptions,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
-        let inventory =
-            take_inventory(&mut disk, checked_segment_bytes(&file_options)?, recovery.expected)?;
+        let (bytes, lineage) = (checked_segment_bytes(&file_options)?, recovery.lineage.clone());
+        let inventory = take_inventory(&mut disk, bytes, recovery.expected, lineage)?;
         let ledger = inventory.ledger_writer(&disk);
         let allows_checkpoint = !recovery.is_offline && inventory.allows_checkpoint();
         let Inventory { mut files, segments, version_max, floor, segment_max, .. } = inventory;
         let token_key_id = options.token_key.id();
         let checkpoint = inventory.checkpoint_bytes.filter(|_| allows_checkpoint);
         let loaded = checkpoint.and_then(|bytes| {
-            checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key_id)
+            checkpoint::load(
+                &mut disk,
+                bytes,
+                &mut files,
+                segment_max,
+                token_key_id ^ ledger.writer_id(),
+            )
         });
         let recovered = RecoveredWal { ledger, files, segment_max, version_max, floor };
-        let (bytes, durability) = (file_options.segment_bytes as usize, file_options.durability);
-        let mut log = Wal::new(disk, bytes, durability, recovered, token_key_id);
+        let mut log = Wal::new(disk, bytes, file_options.durability, recovered, token_key_id);
         log.set_shared_space(file_options.space.clone());
         log.pending_free = inventory.torn_files;
         let mut store = Self::with_empty_index(log, file_options, options);
@@ -209,6 +217,16 @@ impl<D: Disk> FileStorage<D> {
             removal_position: LogPosition(0),
             revocable: None,
         }
+    }
+
+    /// Moves the files of other shards out of the way of new files. A ledger comes last.
+    fn set_foreign_files_aside(&mut self, damages: &[Damage]) -> Result<(), RecoveryError> {
+        let foreign = damages.iter().filter(|it| it.part == DamagedPart::ForeignFile);
+        for file in foreign.filter_map(|it| parse_file_name(&it.file)) {
+            let result = self.log.disk.set_aside(file);
+            result.map_err(|source| RecoveryError::SetAside { file: file.name(), source })?;
+        }
+        Ok(())
     }
 
     /// Has compaction replace the segments in which this or an earlier run has found damage.

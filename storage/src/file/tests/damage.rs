@@ -55,7 +55,8 @@ fn segment_of(fx: &Fixture, file: FileId) -> u32 {
 fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = Timestamp(u64::MAX);
-    let extent = recovery::RecoveryOptions { cut, is_offline: true, expected: Default::default() };
+    let (expected, lineage) = Default::default();
+    let extent = recovery::RecoveryOptions { cut, is_offline: true, expected, lineage };
     let (mut store, recovered) =
         FileStorage::recover(disk.clone(), small_options(), &options, extent).unwrap();
     let mut report = ShardReport { damages: recovered.damages, ..ShardReport::default() };
@@ -228,12 +229,12 @@ fn full_disk_without_ledger_can_be_freed() {
     let capacity_bytes = Some(disk.files().iter().map(|(_, bytes)| bytes).sum());
     disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
     let mut fx = fx.reopen(disk.clone());
-    assert!(!fx.store.has_ledger());
+    assert!(!fx.store.log.ledger.is_durable());
     (0..200).for_each(|number| fx.delete(&key(number)));
     fx.run_until_idle(&disk);
     let mut model = Model::new();
     fill(&mut fx, &mut model, 0..100, 2);
-    assert!(fx.store.has_ledger());
+    assert!(fx.store.log.ledger.is_durable());
     fx.crash(&disk).assert_contents(&model);
 }
 

@@ -135,16 +135,21 @@ fn written_log_matches_the_fixture() {
 
 #[test]
 fn ledger_keeps_its_format() {
-    let entry =
-        LedgerEntry { segment: SegmentId(7), end: 1 << 16, condition: Condition::Incomplete };
+    let entry = LedgerEntry {
+        segment: SegmentId(7),
+        end: 1 << 16,
+        condition: Condition::Incomplete,
+        run: 4,
+    };
     let [swept, collected] = [9, 5].map(contract::version);
     let reclaimed = Reclaimed { cutoff: START, swept, collected };
     let mut entries = vec![None; Ledger::capacity(8_192)];
     entries[100] = Some(entry);
-    let ledger = Ledger { entries, has_loss: true, reclaimed };
+    let stamp = crate::Lineage::new(1, 2, Some(Default::default())).stamp(3);
+    let ledger = Ledger { entries, has_loss: true, reclaimed, stamp };
     let bytes = ledger.encode(8_192);
     assert_eq!(Ledger::decode(&bytes), Some(ledger));
-    assert_eq!(xxhash_rust::xxh3::xxh3_64(&bytes), 11_326_952_130_159_190_307);
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(&bytes), 10_235_637_248_602_797_652);
 }
 
 /// A key, its value, its version number, and its expiry.

@@ -40,7 +40,9 @@ pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<Direc
     let range = ShardRange::new(index, directory.shard_count());
     let token_key = directory.token_key();
     let options = Options { range, token_key, ..contract::options(Tombstones::Keep) };
-    FileStorage::open(disk, file_options(directory.segment_bytes(), 0), &options, START).unwrap().0
+    let policy = crate::LossPolicy { lineage: directory.lineage(index), is_fatal: false };
+    let file_options = file_options(directory.segment_bytes(), 0);
+    FileStorage::open_with(disk, file_options, &options, START, policy).unwrap().0
 }
 
 /// Returns options with small segments and almost no cache, so that reads go to the WAL.

@@ -17,7 +17,8 @@ use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_cluster::{Mutation, WallTime};
 use gridkv_core::types::btree;
 use gridkv_storage::directory::{Directory, SnapshotFiles, TOPOLOGY};
-use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, is_file_backend};
+use gridkv_storage::file::{Damage, DamagedPart, ShardReport, check_shard, is_file_backend};
+use gridkv_storage::{LsmReport, check_lsm_shard};
 use serde_json::{Value, json};
 
 use super::{error_chain, flag, format_bytes, print_line, required, switch};
@@ -93,13 +94,38 @@ fn read_token_secret(topology_file: &Path) -> Result<Option<[u8; 16]>, String> {
 
 /// Rejects a directory written by another backend, which would otherwise appear intact and empty.
 fn check_directory(directory: &Directory, role: Role) -> Result<Vec<ShardReport>, String> {
+    if directory.is_lsm() {
+        return (0..directory.shard_count()).map(|shard| check_lsm(directory, shard)).collect();
+    }
     let reports = check_shards(directory, role)?;
     let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
     if reports.iter().all(is_empty) && !is_file_backend(directory) {
-        let reason = "it was written by a backend other than `--storage file`";
+        let reason = "it was written by a backend other than `file` and `lsm`";
         return Err(format!("cannot check this directory: {reason}"));
     }
     Ok(reports)
+}
+
+fn check_lsm(directory: &Directory, shard: u16) -> Result<ShardReport, String> {
+    let path = directory.shard_path(shard);
+    let LsmReport { record_count, key_count, payload_bytes, table_count, disk_bytes, loss } =
+        check_lsm_shard(directory, shard)
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let damage = |evidence| {
+        let (file, part) = (path.display().to_string(), DamagedPart::UnknownRecords(evidence));
+        Damage { file, segment: None, offset: 0, bytes: 0, part }
+    };
+    Ok(ShardReport {
+        shard,
+        segment_count: table_count,
+        record_count,
+        key_count,
+        payload_bytes,
+        live_bytes: payload_bytes,
+        disk_bytes,
+        damages: loss.map(damage).into_iter().collect(),
+        ..ShardReport::default()
+    })
 }
 
 /// Checks all shards in parallel, with one thread per CPU.
@@ -114,7 +140,7 @@ fn check_shards(directory: &Directory, role: Role) -> Result<Vec<ShardReport>, S
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();
     let shards_per_thread = shards.len().div_ceil(thread_count);
-    let reports: Result<Vec<_>, OfflineError> = std::thread::scope(|scope| {
+    let reports: Result<Vec<_>, _> = std::thread::scope(|scope| {
         let check = |shards: &[u16]| {
             shards
                 .iter()
