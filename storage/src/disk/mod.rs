@@ -22,6 +22,7 @@ mod wakeup;
 
 use std::io;
 
+use gridkv_cluster::Instant;
 use rkyv::util::AlignedVec;
 
 pub use self::direct::DirectDisk;
@@ -194,6 +195,23 @@ pub trait Disk {
     fn set_aside(&mut self, _file: FileId) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+
+    /// Continues the search for files that someone else has removed, and restores them. Other
+    /// operations may be delayed until a later call.
+    fn watch(&mut self, _now: Instant) {}
+
+    /// Returns the time at which [`Disk::watch`] next has work.
+    fn watch_due_at(&self) -> Option<Instant> {
+        None
+    }
+
+    /// Returns true if a file is missing, or was restored in the last few seconds.
+    fn has_missing_files(&self) -> bool {
+        false
+    }
+
+    /// Like [`Disk::watch`], but blocks until all files are restored. No operation may be in flight.
+    fn restore_missing_files(&mut self) {}
 
     /// Releases about `bytes` of the space held by removed files. Returns true if more remains. Any
     /// remaining space is released when the disk is dropped.

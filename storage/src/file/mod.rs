@@ -200,8 +200,9 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
     if directory.join(LSM_DIRECTORY).exists() {
         return Err(fail("its records were written by the backend `lsm`"));
     }
-    let disk = DirectDisk::open(directory, io.clone(), *sync_method)
+    let mut disk = DirectDisk::open(directory, io.clone(), *sync_method)
         .map_err(|error| fail(&error.to_string()))?;
+    disk.start_watch().map_err(|error| fail(&error.to_string()))?;
     let file_options = FileOptions {
         cache_bytes_max: disk_options.cache_bytes_max,
         durability: disk_options.durability,

@@ -303,6 +303,7 @@ impl<D: Disk> Records for FileStorage<D> {
 impl<D: Disk> Log for FileStorage<D> {
     fn tick(&mut self, now: Instant) {
         self.log.set_now(now);
+        self.log.disk.watch(now);
         self.poll_completions();
         self.log_deferred();
         self.evict();
@@ -337,6 +338,7 @@ impl<D: Disk> Log for FileStorage<D> {
             self.log.due_at(),
             self.compaction_due_at(),
             self.scrub.due_at(),
+            self.log.disk.watch_due_at(),
             self.eviction_due_at(),
             self.images_due_at(),
         ];
@@ -393,6 +395,7 @@ impl<D: Disk> Log for FileStorage<D> {
     fn close(&mut self) {
         self.scan_reads.cancel();
         self.quiesce();
+        self.log.disk.restore_missing_files();
         self.write_all_images();
         self.quiesce();
         self.log.close();

@@ -18,6 +18,7 @@
 //! through explicit syncs.
 
 mod creation;
+mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::CString;
@@ -26,10 +27,12 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use gridkv_cluster::Instant;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use self::creation::{Creation, NewFile, Progress};
+use self::watch::{Identity, Watch, identity_of};
 use super::port::{CompletedWork, Inbox, IoPort, Operation};
 use super::{
     Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, assert_aligned, is_out_of_space,
@@ -45,6 +48,7 @@ const FREE_BYTES_MIN: u64 = 4 << 20;
 #[derive(Debug)]
 struct OpenFile {
     fd: Rc<OwnedFd>,
+    identity: Option<Identity>,
     bytes: u64,
     /// Writes and syncs in flight.
     write_count: u32,
@@ -54,7 +58,8 @@ struct OpenFile {
 
 impl OpenFile {
     fn new(fd: Rc<OwnedFd>, bytes: u64) -> Self {
-        Self { fd, bytes, write_count: 0, read_count: 0, is_removing: false }
+        let identity = identity_of(&fd);
+        Self { fd, identity, bytes, write_count: 0, read_count: 0, is_removing: false }
     }
 
     fn contains_range(&self, offset: u64, len: usize) -> bool {
@@ -108,6 +113,7 @@ pub struct DirectDisk {
     /// Descriptors to close once no in-flight operation uses them.
     pending_close: Vec<Rc<OwnedFd>>,
     last_id: u64,
+    watch: Option<Watch>,
 }
 
 impl DirectDisk {
@@ -137,6 +143,7 @@ impl DirectDisk {
             is_copy_on_write,
             pending_close: Vec::new(),
             last_id: 0,
+            watch: None,
         };
         for entry in std::fs::read_dir(directory).map_err(|error| with_path(error, directory))? {
             let name = entry.map_err(|error| with_path(error, directory))?.file_name();
@@ -202,6 +209,20 @@ impl DirectDisk {
     fn next_id(&mut self) -> OpId {
         self.last_id += 1;
         OpId(self.last_id)
+    }
+
+    fn start(&mut self, id: OpId, op: Op) {
+        match op {
+            Op::Create { file, bytes, write_zeros } => {
+                self.start_create(id, file, bytes, write_zeros);
+            }
+            Op::Write { file, offset, buffer, is_durable } => {
+                self.start_write(id, file, offset, buffer, is_durable);
+            }
+            Op::Sync { file } => self.start_sync(id, file),
+            Op::Read { file, offset, buffer } => self.start_read(id, file, offset, buffer),
+            Op::Delete { file } => self.start_delete(id, file),
+        }
     }
 
     fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, write_zeros: bool) {
@@ -341,7 +362,10 @@ impl DirectDisk {
     }
 
     fn on_unlinked(&mut self, id: OpId, file: FileId, result: io::Result<()>) {
-        match result {
+        // Someone else may have removed the file already.
+        match result
+            .or_else(|it| if it.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(it) })
+        {
             Ok(()) => {
                 let fd = Rc::clone(&self.directory);
                 let work = Operation::Sync { fd, is_data_only: false };
@@ -401,16 +425,12 @@ impl DirectDisk {
 impl Disk for DirectDisk {
     fn submit(&mut self, op: Op) -> OpId {
         let id = self.next_id();
-        match op {
-            Op::Create { file, bytes, write_zeros } => {
-                self.start_create(id, file, bytes, write_zeros);
-            }
-            Op::Write { file, offset, buffer, is_durable } => {
-                self.start_write(id, file, offset, buffer, is_durable);
-            }
-            Op::Sync { file } => self.start_sync(id, file),
-            Op::Read { file, offset, buffer } => self.start_read(id, file, offset, buffer),
-            Op::Delete { file } => self.start_delete(id, file),
+        let op = match &mut self.watch {
+            Some(watch) => watch.defer(id, op),
+            None => Some(op),
+        };
+        if let Some(op) = op {
+            self.start(id, op);
         }
         id
     }
@@ -421,6 +441,7 @@ impl Disk for DirectDisk {
     }
 
     fn wait(&mut self) -> io::Result<()> {
+        self.start_deferred();
         loop {
             self.drain_inbox();
             if !self.completed.is_empty() {
@@ -458,6 +479,22 @@ impl Disk for DirectDisk {
         self.files.remove(&file);
         self.initial_files.retain(|(id, _)| *id != file);
         Ok(())
+    }
+
+    fn watch(&mut self, now: Instant) {
+        self.advance_watch(now);
+    }
+
+    fn watch_due_at(&self) -> Option<Instant> {
+        self.watch.as_ref().map(Watch::due_at)
+    }
+
+    fn has_missing_files(&self) -> bool {
+        self.watch.as_ref().is_some_and(Watch::has_alarm)
+    }
+
+    fn restore_missing_files(&mut self) {
+        self.restore_missing();
     }
 
     fn release_space(&mut self, bytes: u64) -> bool {

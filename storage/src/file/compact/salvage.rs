@@ -29,13 +29,14 @@ impl<D: Disk> FileStorage<D> {
         );
     }
 
-    /// Returns the number of damaged files that a snapshot would include.
+    /// Returns the number of damaged files that a snapshot would include. Missing files count as one.
     pub(in crate::file) fn damaged_file_count(&self) -> u64 {
         let is_damaged = |file: &&FileMeta| match file.state {
             FileState::Emptied => file.damage.is_salvaged,
             state => state == FileState::Damaged,
         };
         self.log.files.iter().flatten().filter(is_damaged).count() as u64
+            + u64::from(self.log.disk.has_missing_files())
     }
 
     /// Chooses the next step towards freeing a damaged file.
