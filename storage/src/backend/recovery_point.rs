@@ -137,12 +137,16 @@ pub struct RecoveryPoint {
 
 impl RecoveryPoint {
     /// Finds the first transaction that one of its shards lacks. Takes linear time.
+    ///
+    /// A damaged shard may lack a marker that is long past, or have one that was deleted. Nothing is
+    /// rolled back if the rollback would involve such a shard.
     #[must_use]
     pub fn of(all: &[ShardMarkers]) -> Self {
         let markers = || all.iter().flat_map(|it| &it.lanes).map(|(_, it)| it);
         let horizon = markers().map(|it| it.horizon).max().unwrap_or(0);
         let last_of = |it: &ShardMarkers| (it.shard, it.valid().map(|(_, it)| it.serial).max());
-        let last: std::collections::BTreeMap<_, _> = all.iter().map(last_of).collect();
+        let last: std::collections::BTreeMap<_, _> =
+            all.iter().filter(|it| !it.is_damaged).map(last_of).collect();
         let is_lost = |it: &&Marker| {
             it.serial > horizon
                 && it
@@ -151,9 +155,11 @@ impl RecoveryPoint {
                     .any(|shard| last.get(shard).is_some_and(|last| *last < Some(it.serial)))
         };
         let first_lost = markers().filter(is_lost).map(|it| it.serial).min();
+        let is_intact = |it: &Marker| it.shards.iter().all(|shard| last.contains_key(shard));
+        let is_safe = |first: &u64| markers().filter(|it| it.serial >= *first).all(is_intact);
         Self {
             last_serial: markers().map(|it| it.serial).fold(horizon, u64::max),
-            first_lost: first_lost.filter(|_| !all.iter().any(|it| it.is_damaged)),
+            first_lost: first_lost.filter(is_safe),
         }
     }
 
@@ -173,7 +179,7 @@ mod tests {
     use super::*;
 
     /// Each marker is its serial, which is also its timestamp, its horizon and its shards.
-    fn cuts(logs: [&[(u64, u64, &[u16])]; 3], is_damaged: bool) -> [Option<u64>; 3] {
+    fn cuts(logs: [&[(u64, u64, &[u16])]; 3], damaged: Option<u16>) -> [Option<u64>; 3] {
         let lane = |&(serial, horizon, shards): &(u64, u64, &[u16])| {
             let marker = Marker { serial, horizon, undone: None, shards: shards.to_vec() };
             (Timestamp(serial), Marker::decode(&marker.encode()).unwrap())
@@ -181,7 +187,7 @@ mod tests {
         let all = [0, 1, 2].map(|shard: u16| ShardMarkers {
             shard,
             lanes: logs[usize::from(shard)].iter().map(lane).collect(),
-            is_damaged,
+            is_damaged: damaged == Some(shard),
         });
         all.each_ref().map(|it| RecoveryPoint::of(&all).cut(it).map(|at| at.0))
     }
@@ -189,13 +195,15 @@ mod tests {
     #[test]
     fn logs_are_cut_at_the_first_incomplete_transaction() {
         let (one, two, three) = ((1, 0, &[0, 1][..]), (2, 0, &[0, 1][..]), (3, 0, &[0, 2][..]));
-        assert_eq!(cuts([&[one, two, three], &[one, two], &[three]], false), [None; 3]);
+        assert_eq!(cuts([&[one, two, three], &[one, two], &[three]], None), [None; 3]);
         // The third is complete, but follows the second in a log.
         let torn: [&[_]; 3] = [&[one, two, three], &[one], &[three]];
-        assert_eq!(cuts(torn, false), [Some(2), None, Some(3)]);
-        assert_eq!(cuts(torn, true), [None; 3]);
+        assert_eq!(cuts(torn, None), [Some(2), None, Some(3)]);
+        assert_eq!([0, 1, 2].map(|shard| cuts(torn, Some(shard))), [[None; 3]; 3]);
+        // The damaged shard has no part in what is rolled back.
+        assert_eq!(cuts([&[one, two], &[one], &[]], Some(2)), [Some(2), None, None]);
         // A shard has reused the lane of the first, or any shard has given up on the second.
-        assert_eq!(cuts([&[one, two], &[two], &[]], false), [None; 3]);
-        assert_eq!(cuts([&[one, two], &[one], &[(0, 2, &[])]], false), [None; 3]);
+        assert_eq!(cuts([&[one, two], &[two], &[]], None), [None; 3]);
+        assert_eq!(cuts([&[one, two], &[one], &[(0, 2, &[])]], None), [None; 3]);
     }
 }
