@@ -92,6 +92,12 @@ impl MemberLifecycle for ClusterOps {
         ClusterNode::replication_setup(&config.cluster)
     }
 
+    fn on_data_loss(&self, node: &Node) {
+        if let Some(cluster) = node.cluster_node() {
+            cluster.on_data_loss(cluster.store_id());
+        }
+    }
+
     fn start_scheduled_snapshot(
         &self,
         node: &Arc<Node>,

@@ -231,8 +231,14 @@ impl ClusterNode {
         let transport = self.transport.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let transport = transport.expect("the transport outlives the cores");
         let listener = Arc::clone(transport.streams.accept_fd());
-        let mut cluster =
-            PeerState::new(core, Links::new(Arc::clone(&self.credentials), self.hello, transport));
+        let mut cluster = PeerState::new(
+            core,
+            Links::new(
+                Arc::clone(&self.credentials),
+                Hello { store: self.store_id(), ..self.hello },
+                transport,
+            ),
+        );
         let revoked = revoked_keys::load(self.directory()).map_err(|error| {
             invalid_option("data", &format!("cannot read the revoked keys: {error}"))
         })?;
@@ -281,7 +287,7 @@ impl ClusterNode {
         let swim = Swim::new(swim_config(options), swim_local, random_u64(), Instant::ZERO);
         let seeds = Seeds::new(&options.join);
         let local = LocalConfig {
-            member: self.member.clone(),
+            member: Member { store: self.store_id(), ..self.member.clone() },
             seeds: seeds.addresses(),
             bootstrap: match (options.bootstrap, options.join.is_empty()) {
                 (true, true) => BootstrapMode::Immediately,

@@ -56,6 +56,10 @@ pub(crate) trait MemberLifecycle: Send + Sync {
     /// Returns the settings for the replication state machine of one core.
     fn replication_setup(&self, config: &Config) -> ReplicationSetup;
 
+    /// Gives the node a new store ID, because a store has been opened with a loss. No core has its
+    /// driver yet.
+    fn on_data_loss(&self, node: &Node);
+
     /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because
     /// another member has already started it. Blocks the calling thread.
     fn start_scheduled_snapshot(

@@ -49,7 +49,7 @@ pub(super) fn build_core<D: Driver>(
         core.shards.set_now(node.start_time);
         let problem = "cannot roll back an incomplete transaction";
         recovery
-            .run(&mut core, &io, data, node.started_at)
+            .run(&mut core, &io, data, node)
             .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;
     }
     core.shards.iter_mut().try_for_each(|shard| open_indexes(shard, node, &io))?;

@@ -11,6 +11,7 @@ use gridkv_storage::backend::{RecoveryPoint, ShardMarkers};
 use gridkv_storage::disk::IoPort;
 
 use crate::runtime::data::DataDir;
+use crate::runtime::node::Node;
 
 /// One core's end of a barrier at which all cores share a value. Dropping it fails the others.
 struct Barrier<T> {
@@ -55,24 +56,32 @@ impl Recovery {
         })
     }
 
-    /// Blocks until all cores have recovered. `started_at` is the origin of the stores' clock.
+    /// Blocks until all cores have recovered.
     pub(crate) fn run(
         &mut self,
         core: &mut Core,
         io: &IoPort,
         data: &DataDir,
-        started_at: std::time::Instant,
+        node: &Node,
     ) -> Result<(), Box<dyn Error>> {
         let own: Vec<_> = core.shards.stores().map(Store::read_markers).collect();
-        let point = RecoveryPoint::of(&self.markers.exchange(&own)?.concat());
+        let all = self.markers.exchange(&own)?.concat();
+        let point = RecoveryPoint::of(&all);
         if self.is_first_core {
             // All stores are open, and none can acknowledge a write before the next barrier.
             data.record_progress();
+            // The stored topology may still name a recovery that ended before this loss.
+            if let Some(cluster) = node.cluster
+                && data.is_member()
+                && all.iter().any(|it| it.is_damaged)
+            {
+                cluster.on_data_loss(node);
+            }
         }
         let run_disk = &mut || {
             // A store may wait for a timer or for one of its threads instead of the disk.
             std::thread::sleep(Duration::from_millis(1));
-            io.drive(false).map(|_| Instant::ZERO + started_at.elapsed())
+            io.drive(false).map(|_| Instant::ZERO + node.started_at.elapsed())
         };
         for (shard, own) in core.shards.stores().zip(&own) {
             if shard.roll_back(point, own, run_disk)? {
