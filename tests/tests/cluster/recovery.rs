@@ -228,13 +228,13 @@ fn damage(data: &Path, key: &str) {
 #[test]
 #[ignore = "slow"]
 fn damaged_node_counts_only_after_repair() {
-    check_repair(|data| damage(data, "key:7"));
+    check_repair("file", |data| damage(data, "key:7"));
 }
 
 #[test]
 #[ignore = "slow"]
 fn node_without_a_file_counts_after_repair() {
-    check_repair(|data| {
+    check_repair("file", |data| {
         for path in wal_files(data) {
             if std::fs::read(&path).unwrap().windows(5).any(|it| it == b"key:7") {
                 std::fs::remove_file(path).unwrap();
@@ -243,10 +243,58 @@ fn node_without_a_file_counts_after_repair() {
     });
 }
 
+#[test]
+#[ignore = "slow"]
+fn node_without_a_shard_counts_after_repair() {
+    for backend in ["file", "lsm"] {
+        check_repair(backend, |data| {
+            let entries = std::fs::read_dir(data).unwrap().map(|it| it.unwrap().path());
+            for path in entries.filter(|it| utf8(it).contains("/shard-")) {
+                std::fs::remove_dir_all(path).unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_without_a_table_counts_after_repair() {
+    check_repair("lsm", |data| {
+        for shard in wal_files(data) {
+            std::fs::remove_dir_all(shard.join("keyspaces/0/tables")).unwrap();
+        }
+    });
+}
+
+/// The node's topology says that it is recovering, while the others know that it has recovered.
+#[test]
+#[ignore = "slow"]
+fn stale_topology_does_not_skip_recovery() {
+    let mut cluster = Cluster::start(3, &file_spec("commit"));
+    write_keys(&mut cluster);
+    cluster.members[0].terminate();
+    cluster.members[1].kill();
+    damage(&cluster.members[1].data, "key:7");
+    cluster.members[1].start();
+    cluster.members[1].wait_for_status("recovering", |status| status["state"] == "recovering");
+    let recovering = std::fs::read(cluster.members[1].data.join("topology")).unwrap();
+    cluster.members[0].start();
+    cluster.wait_until_ready();
+    cluster.wait_until_healthy();
+    check_repair_in(cluster, &|data| {
+        damage(data, "key:7");
+        std::fs::write(data.join("topology"), &recovering).unwrap();
+    });
+}
+
 /// The damaged node is one of the two with the newer value, and the other one is down. The
 /// remaining replicas do not form a majority, whatever the third node holds.
-fn check_repair(damage: fn(&Path)) {
-    let mut cluster = Cluster::start(3, &file_spec("commit"));
+fn check_repair(backend: &str, damage: fn(&Path)) {
+    let spec = if backend == "lsm" { Spec::lsm() } else { file_spec("commit") };
+    check_repair_in(Cluster::start(3, &spec), &damage);
+}
+
+fn check_repair_in(mut cluster: Cluster, damage: &dyn Fn(&Path)) {
     write_keys(&mut cluster);
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");

@@ -17,6 +17,7 @@ mod offline;
 mod pages;
 mod persistence;
 mod recovery_point;
+mod replaced_files;
 mod segments;
 mod snapshot_space;
 mod snapshots;
