@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import shutil
 import time
 
 from harness import PATIENT, Load, expect, expect_none, failed, frozen, refused, until
@@ -134,3 +135,27 @@ def lost_file_is_reported(cluster, fault):
     node.start(accept_loss="true").ready().stop()
     node.start().ready()
     until(lambda: node.cli("status")[0] == 0, "`gridkv status` to say OK")
+
+
+@check(nodes=[1], storage=["file", "lsm"], fault=["missing", "older"])
+def replaced_shard_is_reported(cluster, fault):
+    """A shard directory that is missing, belongs to another shard or node, or is an older copy is reported, unless the
+    copy is from the last two seconds before a crash. `--accept-loss` then starts a standalone node.
+    """
+    (node,) = cluster.start()
+    node.stop()
+    shard, copy = node.data / "shard-0000", node.data / "copy"
+    shutil.copytree(shard, copy)
+    node.start().ready()
+    node.client.write("k", 200)
+    node.stop()
+    shutil.rmtree(shard)
+    if fault == "older":
+        copy.rename(shard)
+    status, text = cluster.cli("check", "--data", node.data)
+    expect(status != 0, f"`gridkv check` found nothing: {text}")
+    node.start()
+    until(lambda: not node.running, "the node to refuse to start")
+    expect("--accept-loss" in node.log.read_text(), "the error does not name the remedy")
+    node.start(accept_loss="true").ready().stop()
+    node.start().ready()
