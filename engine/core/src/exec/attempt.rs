@@ -147,6 +147,8 @@ impl Attempt {
             writes.grant.stop_waiting();
         } else {
             gridkv_cluster::probe!(true, "a batch waits for memory");
+            // A later command might pause, and have the batch retried in every iteration.
+            view.batch.is_closed = true;
             view.store().wait_for_capacity();
         }
         is_covered

@@ -31,6 +31,8 @@ const RECORD_COUNT_MAX: usize = 16 << 10;
 pub(crate) struct Dependencies {
     /// The keys whose records must be loaded into memory. May contain duplicates.
     pub(super) records: Vec<(Token, Vec<u8>)>,
+    /// The number of those that earlier commands of a leader's batch wait for.
+    earlier_count: usize,
     /// Store operations that are already in flight.
     pub(super) tickets: Vec<Ticket>,
     /// True if the call waits for the next event loop iteration.
@@ -46,6 +48,11 @@ pub(crate) struct Dependencies {
 impl Dependencies {
     pub(super) const fn is_empty(&self) -> bool {
         !self.is_waiting
+    }
+
+    /// Separates the records of the next command in a leader's batch from those of the earlier ones.
+    pub(crate) const fn start_command(&mut self) {
+        self.earlier_count = self.records.len();
     }
 
     pub(super) const fn need_pause(&mut self) -> Error {
@@ -227,9 +234,9 @@ impl Store {
         // A request may need the old and the new value.
         let bytes_max = self.shard.budget.limits().get().working.allowance_bytes / 2;
         let (store, missing) = (self.shard.replica.store(), &mut self.missing);
-        let count = missing.records.len();
-        missing.records.retain(|(token, key)| store.bytes_on_disk(*token, key) <= bytes_max);
-        if missing.records.len() < count {
+        let is_large =
+            |(token, key): &mut (Token, Vec<u8>)| store.bytes_on_disk(*token, key) > bytes_max;
+        if missing.records.extract_if(missing.earlier_count.., is_large).count() > 0 {
             gridkv_cluster::probe!(true, "a task loads a large record");
             missing.needs_task = true;
             missing.is_paused |= missing.records.is_empty() && missing.tickets.is_empty();

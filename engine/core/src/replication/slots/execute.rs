@@ -38,6 +38,7 @@ impl SlotHost<'_> {
         view.budget().add(WorkBudget::REQUEST);
         view.batch.confine(step.slot);
         view.batch.start_command(step.version);
+        view.store().missing.start_command();
         view.batch.is_lookahead = step.is_lookahead;
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
