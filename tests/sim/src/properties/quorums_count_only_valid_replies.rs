@@ -40,7 +40,8 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
         let is_lost = sent.run < world.nodes[sent.replica].run
             && member(sent.replica).is_some_and(|member| member.store > sent.store);
         let is_current = kind == PeerRequestKind::Write || sent.request.epoch >= set.epoch();
-        let is_own = sent.request.kind == kind && sent.arrived_at >= operation.invoked_at;
+        let has_kind = sent.request.kind == kind || (kind.is_read() && sent.request.kind.is_read());
+        let is_own = has_kind && sent.arrived_at >= operation.invoked_at;
         is_own && is_current && !is_lost
     };
     let replies = monitor.tap.replied.get(&(operation.node, operation.key)).into_iter().flatten();

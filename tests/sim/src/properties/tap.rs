@@ -169,7 +169,10 @@ impl World {
         let Some(tapped) = tap.requests.get(&(conn, reply.id)).copied() else { return };
         if matches!(
             reply.kind,
-            ReplyKind::Written { .. } | ReplyKind::Found { .. } | ReplyKind::Omitted { .. }
+            ReplyKind::Written { .. }
+                | ReplyKind::Found { .. }
+                | ReplyKind::Omitted { .. }
+                | ReplyKind::Long { .. }
         ) {
             tap.replied.entry((from, tapped.key)).or_default().push(tapped);
         }
@@ -180,7 +183,7 @@ impl World {
             }
         }
         match reply.kind {
-            ReplyKind::Found { .. } | ReplyKind::Omitted { .. } => {
+            ReplyKind::Found { .. } | ReplyKind::Omitted { .. } | ReplyKind::Long { .. } => {
                 recovering_members_do_not_vote::check(
                     self,
                     &tapped,
