@@ -26,7 +26,7 @@ command -v chromium >/dev/null || debian+=(chromium)
 command -v runc >/dev/null || debian+=(runc)
 command -v npm >/dev/null || conda+=(nodejs=22)
 if [ "$1" = nightly ]; then
-    debian+=(debian-archive-keyring debootstrap git jq tcl)
+    debian+=(debian-archive-keyring debootstrap git jq tcl valgrind)
     conda+=(cargo-deny=0.19.0)
 fi
 

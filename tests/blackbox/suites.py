@@ -77,7 +77,7 @@ SUITES = [
     Suite("nightly", "throughput", "BullMQ's throughput, compared with Valkey", "apps/throughput.py",
           [f"{setup} --rounds 1 --jobs 1000" for setup in ("memory", "disk", "durable")], [*NODE, VALKEY], exclusive=True),
     Suite("nightly", "bench", "a short run of each measurement and report script", "bench_scripts.py",
-          needs=[VALKEY, "valkey-cli", "valkey-benchmark", "two CPUs, numbered 0 and 1"], exclusive=True),
+          needs=[VALKEY, "valkey-cli", "valkey-benchmark", "valgrind", "two CPUs, numbered 0 and 1"], exclusive=True),
     Suite("nightly", "release", "the checks and artifacts of engine/dist/release.sh", "operations/release.sh",
           needs=["cargo", "cargo-deny", "git", "jq", "dpkg-deb", "buildah", install_release_tools], exclusive=True),
 ]
