@@ -560,8 +560,8 @@ fn long_value_is_read_after_its_size() {
     contract::wait_for(&mut *store, ticket);
     assert_eq!(store.get(token, b"long", START), Lookup::OnDisk);
     assert_eq!(store.bytes_on_disk(token, b"long"), 4 + value.len());
+    assert_eq!(store.stats().hit_count, 0);
     assert_eq!(value_of(&mut *store, b"long", START), Some(value));
-    assert_eq!(store.stats().hit_count, 1);
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn script_is_killed_through_any_member() {
 #[ignore = "slow"]
 fn reads_of_a_cold_value_share_their_memory() {
     for spec in [Spec::file(), Spec::lsm()] {
-        let mut cluster = Cluster::start_ready(3, &spec.with("--request-timeout 30s"));
+        let mut cluster = Cluster::start_ready(3, &spec);
         cluster.members[0].connect_at("all").call_ok(&["SET", "key", &"v".repeat(4_000_000)]);
         cluster.members.iter_mut().for_each(|member| member.kill());
         cluster.start_all();

@@ -2,7 +2,7 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok};
-use gridkv_tests::data::temp_path;
+use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::long_requests::{BURST_CLIENT_COUNT, burst};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
@@ -91,14 +91,15 @@ fn idle_database_returns_memory_to_a_writer() {
 fn changes_of_cold_values_share_their_memory() {
     for storage in ["file", "lsm"] {
         let (_directory, data) = temp_path("data");
-        let options = format!("--storage {storage} --cores 1 --max-memory 32MiB");
-        let mut server = ServerProcess::on_disk(&data, &options);
+        let options =
+            ["--storage", storage, "--data", utf8(&data), "--cores", "1", "--max-memory", "32MiB"];
+        let mut server = ServerProcess::start(&options);
         let mut client = server.connect();
         for number in 0..BURST_CLIENT_COUNT {
             client.cmd(&format!("SETRANGE key{number} 3999999 v"));
         }
         server.terminate();
-        let server = ServerProcess::on_disk(&data, &options);
+        let server = ServerProcess::start(&options);
         let growth = burst(&server, &["APPEND key$ v"], &Value::Integer(4_000_001));
         assert!(growth < 250, "{growth} MiB with {storage}");
     }
