@@ -120,5 +120,6 @@ pub fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 
         let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
         assert_eq!(replies.last(), Some(last_reply));
     }
-    (peak_resident_bytes(server.id()).expect("the server is running") - before) >> 20
+    // The kernel updates the peak lazily, so it can decrease a little.
+    peak_resident_bytes(server.id()).expect("the server is running").saturating_sub(before) >> 20
 }

@@ -153,7 +153,7 @@ fn write_succeeds_while_any_shard_can_evict() {
 }
 
 #[test]
-fn new_shard_keeps_its_keys_beside_an_idle_one() {
+fn idle_shard_makes_room_for_new_keys() {
     let mut node = Node::new(Eviction::Lru);
     assert!((0..500).all(|_| node.write(0, 20_000)));
     assert!((0..20).all(|_| node.write(1, 100_000)));

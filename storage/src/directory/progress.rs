@@ -72,7 +72,7 @@ impl Directory {
         }
         // A shard without any progress would be taken for a new one.
         let placeholder = |index| missing.contains(&index).then(Progress::default);
-        self.write_progress(|index| self.lineage(index).latest().or(placeholder(index)))?;
+        self.write_progress(|index| self.lineage(index).latest().or_else(|| placeholder(index)))?;
         for path in missing.iter().map(|index| self.shard_path(*index)) {
             set_aside(&path)
                 .and_then(|()| std::fs::create_dir(&path))

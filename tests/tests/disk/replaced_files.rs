@@ -163,7 +163,6 @@ fn check_each_path(backend: &str) {
         replace(&data, &last);
         fault();
         case_count += 1;
-        println!("{case}");
         failures.extend(verify(backend, &data).err().map(|problem| format!("{case}: {problem}")));
     };
     let paths = walk(&last, "shard-0000".as_ref());

@@ -151,7 +151,7 @@ impl LedgerWriter {
         };
         let end = if file.id == self.end.segment { self.end.offset } else { file.data_end };
         let is_listed = (SegmentId(1)..=self.end.segment).contains(&file.id);
-        let run = self.earlier_runs.get(&file.id).copied().unwrap_or(self.run());
+        let run = self.earlier_runs.get(&file.id).copied().unwrap_or_else(|| self.run());
         is_listed.then_some(LedgerEntry { segment: file.id, end, condition, run })
     }
 }
