@@ -28,6 +28,9 @@ jobs:
               SEEDS=50000 PROPTEST_RNG_SEED=$first PROPTEST_CASES=5000 \
                 FUZZ_SEED=$first FUZZ_SCALE=400 GRIDKV_MODEL_SEEDS=200000 \
                 cargo test --workspace --config .cargo/full.toml --lib -- --include-ignored
+          - name: replaced files
+            tier: none
+            run: CASE='' cargo test --workspace --config .cargo/full.toml --test disk replaced_ -- --include-ignored
           - name: fuzzing
             tier: none
             run: tests/fuzz.sh 300

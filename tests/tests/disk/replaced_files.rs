@@ -1,5 +1,5 @@
 //! Every file and directory of a standalone node is removed or replaced, one at a time. If the
-//! variable `CASE` is set, only the cases whose names contain it are run.
+//! variable `CASE` is set, the cases whose names contain it are run. Otherwise `lsm` runs only a sample.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +24,7 @@ fn launch(backend: &str, data: &Path, more: &[&str]) -> Result<ServerProcess, St
 }
 
 fn start(backend: &str, data: &Path) -> ServerProcess {
-    launch(backend, data, &[]).unwrap()
+    launch(backend, data, &[]).expect("the node starts")
 }
 
 fn is_intact(data: &Path) -> bool {
@@ -86,7 +86,7 @@ fn replace(path: &Path, source: &Path) {
 /// Returns the relative paths of `root/path` and of everything below it.
 fn walk(root: &Path, path: &Path) -> BTreeSet<PathBuf> {
     let entries = fs::read_dir(root.join(path)).into_iter().flatten();
-    let below = entries.flat_map(|it| walk(root, &path.join(it.unwrap().file_name())));
+    let below = entries.flat_map(|it| walk(root, &path.join(it.expect("an entry").file_name())));
     below.chain([path.to_owned()]).collect()
 }
 
@@ -122,7 +122,8 @@ fn create_history(backend: &str, root: &Path) -> [&'static str; 4] {
 /// `--accept-loss` starts a consistent node.
 fn verify(backend: &str, data: &Path) -> Result<(), String> {
     let was_intact = is_intact(data);
-    let require = |is_true: bool, problem: &str| is_true.then_some(()).ok_or(problem.to_owned());
+    let require =
+        |is_true: bool, problem: &str| is_true.then_some(()).ok_or_else(|| problem.to_owned());
     match launch(backend, data, &[]) {
         Ok(server) => return require(has_all_data(&server), "data is lost silently"),
         Err(log) => require(log.contains("--accept-loss"), "the refusal names no remedy")?,
@@ -151,13 +152,15 @@ fn is_redundant(root: &Path, path: &Path) -> bool {
         || [3, 4, 5, 7].iter().any(|tree| utf8(path).contains(&format!("keyspaces/{tree}/")))
 }
 
-fn check_each_path(backend: &str) {
+/// Without `CASE`, runs one in `stride` cases.
+fn check_each_path(backend: &str, stride: usize) {
     let (root, data) = temp_path("data");
     let (root, last) = (root.path(), root.path().join("last"));
     let sources = create_history(backend, root);
-    let (mut failures, mut case_count) = (Vec::new(), 0);
+    let (mut failures, mut case_count, mut number) = (Vec::new(), 0, 0);
     let mut check = |case: String, fault: &dyn Fn()| {
-        if !case.contains(&std::env::var("CASE").unwrap_or_default()) {
+        number += 1;
+        if !std::env::var("CASE").map_or(number % stride == 0, |text| case.contains(&text)) {
             return;
         }
         replace(&data, &last);
@@ -177,7 +180,7 @@ fn check_each_path(backend: &str) {
             sources.iter().filter(|it| differs(&root.join(it).join(&path), &last.join(&path)))
         {
             check(format!("{name} from {source}"), &|| {
-                replace(&target, &root.join(source).join(&path))
+                replace(&target, &root.join(source).join(&path));
             });
         }
         let sibling = utf8(&path).replace("shard-0000", "shard-0001");
@@ -188,19 +191,20 @@ fn check_each_path(backend: &str) {
             });
         }
     }
+    assert!(case_count > 0, "no case is selected");
     assert!(failures.is_empty(), "{} of {case_count}:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
 #[ignore = "slow"]
 fn replaced_file_is_never_a_silent_loss() {
-    check_each_path("file");
+    check_each_path("file", 1);
 }
 
 #[test]
 #[ignore = "slow"]
 fn replaced_lsm_file_is_no_silent_loss() {
-    check_each_path("lsm");
+    check_each_path("lsm", 7);
 }
 
 #[test]
