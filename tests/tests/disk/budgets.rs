@@ -101,6 +101,6 @@ fn changes_of_cold_values_share_their_memory() {
         server.terminate();
         let server = ServerProcess::start(&options);
         let growth = burst(&server, &["APPEND key$ v"], &Value::Integer(4_000_001));
-        assert!(growth < 250, "{growth} MiB with {storage}");
+        assert!(growth < 200, "{growth} MiB with {storage}");
     }
 }
