@@ -7,6 +7,7 @@ import asyncio
 import sys
 import threading
 
+from glide_sync import ConnectionError as GlideConnectionError
 from glide_sync import GlideClusterClient, GlideClusterClientConfiguration, NodeAddress
 from redis.asyncio.cluster import RedisCluster as AsyncCluster
 from redis.cluster import RedisCluster
@@ -53,6 +54,19 @@ def glide():
     return store
 
 
+def ask(request, *arguments):
+    """Glide does not repeat a request that was in flight to the killed node. That can happen only once."""
+    global has_lost_connection
+    try:
+        return request(*arguments)
+    except GlideConnectionError:
+        if has_lost_connection:
+            raise
+        has_lost_connection = True
+        return request(*arguments)
+
+
+has_lost_connection = False
 stores = [redis_py(2), redis_py(3)]
 asyncio.run(redis_py_async())
 stores.append(glide())
@@ -64,7 +78,7 @@ rounds = 0
 while not ended.is_set() or rounds < 1:
     for store in stores:
         for key in KEYS[:60]:
-            store.set(key, str(rounds))
-            assert store.get(key) in (str(rounds), str(rounds).encode())
+            ask(store.set, key, str(rounds))
+            assert ask(store.get, key) in (str(rounds), str(rounds).encode())
     rounds += 1
 print("passed")
