@@ -327,6 +327,7 @@ pub(crate) fn encode_root(mutation: &Mutation<'_>) -> [u8; ROOT_BYTES] {
 
 /// Returns the combined size of the key and value in bytes.
 #[must_use]
+#[inline]
 pub const fn payload_bytes(mutation: &Mutation<'_>) -> usize {
     match mutation.value {
         Some(value) => mutation.key.len() + value.len(),

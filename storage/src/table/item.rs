@@ -182,6 +182,7 @@ const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool 
 }
 
 /// Returns the size of the item of `mutation`, in bytes.
+#[inline(always)]
 pub(super) const fn encoded_len(mutation: &Mutation<'_>) -> usize {
     let expiry = if mutation.expires_at.is_some() { EXPIRY_BYTES } else { 0 };
     let value_len = match mutation.value {

@@ -138,6 +138,9 @@ impl MemoryStorage {
             return Ok(slot);
         }
         let needed_bytes = self.needed_bytes(token, mutation, slot);
+        if needed_bytes == 0 {
+            return Ok(slot);
+        }
         let has_evicted = self.evict_to_fit(needed_bytes, self.write_limit(), &[token], now)?;
         Ok(if has_evicted { slot.and_then(|_| self.table.find(token, mutation.key)) } else { slot })
     }
