@@ -75,6 +75,7 @@ use self::scan::ScannedRecord;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
 use self::trees::{DiskUsage, Trees};
 use self::undo::{ReplacedValue, Undo};
+use crate::atomic_file::parent_of;
 use crate::backend::{
     Applied, DataLoss, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition,
     LogStats, Observer, Options, ReadError, Records as _, RemovalCause, Reservations, Stats,
@@ -549,6 +550,7 @@ impl LsmStorage {
                     directory = %self.directory.display(), %error,
                     "an LSM write failed; the shard is now read-only"
                 );
+                self.mark_suspect();
                 self.has_failed = true;
                 self.is_writing = false;
                 self.loads.wake_space_waiters();
@@ -581,10 +583,17 @@ impl LsmStorage {
         self.log_counters.read_error_count += 1;
         if matches!(error, fjall::Error::Storage(it) if !matches!(it, fjall::LsmError::Io(_))) {
             // fjall does not name the file, so all damage counts as one.
-            self.log_counters.damaged_file_count = 1;
+            if std::mem::replace(&mut self.log_counters.damaged_file_count, 1) == 0 {
+                self.mark_suspect();
+            }
         }
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }
+    }
+
+    /// Has the next start verify all blocks.
+    fn mark_suspect(&self) {
+        recovery::damage::mark_suspect(parent_of(&self.directory));
     }
 
     fn memory_bytes(&self) -> u64 {

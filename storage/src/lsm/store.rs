@@ -584,7 +584,9 @@ impl LsmStorage {
         tracing::error!(
             directory = %self.directory.display(), %error, "cannot read records during a scan"
         );
-        self.damaged_count.set(self.damaged_count.get() + 1);
+        if self.damaged_count.replace(self.damaged_count.get() + 1) == 0 {
+            self.mark_suspect();
+        }
     }
 }
 

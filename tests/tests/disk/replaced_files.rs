@@ -207,6 +207,60 @@ fn replaced_lsm_file_is_no_silent_loss() {
     check_each_path("lsm", 7);
 }
 
+/// Flips a bit in each table of a shard, one at a time.
+#[test]
+#[ignore = "slow"]
+fn corrupt_lsm_block_costs_only_its_keys() {
+    let (root, data) = temp_path("data");
+    let (original, value) = (root.path().join("original"), "v".repeat(100));
+    let keys = numbered_keys(6_000);
+    let mut server = start("lsm", &original);
+    server.connect().pipeline(keys.iter().map(|key| format!("SET {key} {value} EX 100000")));
+    write(&server, "lsm", 0);
+    assert!(server.terminate().success());
+    let count_readable = |server: &ServerProcess| {
+        let lengths = server.connect().pipeline(keys.iter().map(|key| format!("STRLEN {key}")));
+        lengths.iter().filter(|it| matches!(it, Value::Integer(1..))).count()
+    };
+    let is_table = |path: &PathBuf| {
+        ["/tables/", "/blobs/"].iter().any(|it| utf8(path).contains(it))
+            && original.join(path).metadata().unwrap().len() > 10_000
+    };
+    let mut noticed_count = 0;
+    for path in walk(&original, "shard-0000".as_ref()).into_iter().filter(is_table) {
+        replace(&data, &original);
+        let mut bytes = fs::read(data.join(&path)).unwrap();
+        let at = bytes.len() / 3;
+        bytes[at] ^= 4;
+        fs::write(data.join(&path), bytes).unwrap();
+        // A node that has met the damage does not start again by itself.
+        if let Ok(server) = launch("lsm", &data, &[]) {
+            count_readable(&server);
+            let has_noticed = server.metric("gridkv_wal_read_errors_total") > 0;
+            drop(server);
+            assert!(!has_noticed || launch("lsm", &data, &[]).is_err(), "{}", path.display());
+            noticed_count += usize::from(has_noticed);
+        }
+        let mut server = launch("lsm", &data, &["--accept-loss"]).unwrap();
+        assert!(count_readable(&server) > keys.len() - 200, "{}", path.display());
+        write(&server, "lsm", LAST_ROUND);
+        assert!(server.terminate().success());
+        assert!(is_intact(&data) && has_all_data(&start("lsm", &data)), "{}", path.display());
+    }
+    assert!(noticed_count > 0);
+}
+
+#[test]
+fn stray_files_do_not_prevent_a_start() {
+    for backend in ["file", "lsm"] {
+        let (_root, data) = temp_path("data");
+        write(&start(backend, &data), backend, LAST_ROUND);
+        fs::create_dir(data.join("shard-0000/lost+found")).unwrap();
+        fs::write(data.join("shard-0001/notes.txt"), "").unwrap();
+        assert!(has_all_data(&start(backend, &data)));
+    }
+}
+
 #[test]
 fn swapped_shards_are_refused_and_moved_aside() {
     for backend in ["file", "lsm"] {

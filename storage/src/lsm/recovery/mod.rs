@@ -1,5 +1,6 @@
 //! Opens the trees of a store, and determines whether it has lost durable writes.
 
+pub(super) mod damage;
 pub(super) mod files;
 pub(super) mod marks;
 mod salvage;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use fjall::{LsmError, PersistMode};
 use gridkv_cluster::ShardRange;
 
+use self::damage::{MARKER, find_damaged, mark_suspect, rebuild, remove_marker};
 use self::files::SCRATCH_DIRECTORY;
 use self::marks::{Mismatch, find_mismatches};
 use self::salvage::{reconcile, salvage};
@@ -23,6 +25,7 @@ use crate::directory::{Directory, LSM_DIRECTORY};
 use crate::lineage::Lineage;
 
 const UNREADABLE: &str = "a file in the directory `lsm` is missing or damaged";
+const DAMAGED: &str = "records are unreadable";
 const CHECK_CACHE_BYTES: u64 = 1 << 20;
 
 /// The condition of a store's files. A string describes the evidence of a loss.
@@ -111,45 +114,89 @@ fn verify(
     })
 }
 
+/// Fails if a shard's directory has the files of another backend instead of trees.
+fn check_backend(shard: &Path) -> io::Result<()> {
+    let names: Vec<_> = files::list(shard)?.iter().map(|it| files::name_of(it)).collect();
+    let is_harmless = |name: &String| {
+        name.starts_with('.')
+            || [SCRATCH_DIRECTORY, MARKER, UNUSABLE, "lost+found"].contains(&&**name)
+    };
+    if names.iter().any(|it| it == LSM_DIRECTORY) || names.iter().all(is_harmless) {
+        Ok(())
+    } else {
+        Err(io::Error::other("its records were written by another backend"))
+    }
+}
+
+/// Returns trees whose files are usable, and whether writes may have been lost. Fails with
+/// [`DataLoss`] instead if that is fatal.
+fn open_usable(
+    options: &Options,
+    disk: &DiskOptions,
+    cache_bytes: u64,
+) -> fjall::Result<(Trees, bool)> {
+    let (shard, directory) = (&disk.directory, disk.directory.join(LSM_DIRECTORY));
+    let report = |evidence: &str| {
+        let (directory, evidence) = (shard.display().to_string(), evidence.to_owned());
+        if disk.loss.is_fatal {
+            return Err(io::Error::other(DataLoss { directory, evidence }));
+        }
+        tracing::error!(directory, evidence, "acknowledged writes may have been lost");
+        Ok(())
+    };
+    let finding = inspect(&directory, cache_bytes, options.range, &disk.loss.lineage)?;
+    let has_loss = finding.evidence().map(report).transpose()?.is_some();
+    let is_member = options.tombstones == Tombstones::Keep;
+    let trees = match finding {
+        Finding::Intact(trees) | Finding::Incomplete(trees, _) => trees,
+        Finding::Unusable(_, values) => {
+            // An outdated value would have the version of its record, so no repair would replace it.
+            let omitted = values.filter(|_| is_member);
+            salvage(shard, &|part| Some(part) != omitted.as_deref(), |_| Ok(()))?;
+            open_trees(&directory, cache_bytes)?
+        }
+        Finding::Foreign => {
+            salvage(shard, &|_| false, |_| Ok(()))?;
+            open_trees(&directory, cache_bytes)?
+        }
+    };
+    // An operator may accept a loss that only `check` has found.
+    let is_suspect = has_loss || shard.join(MARKER).exists() || (!is_member && !disk.loss.is_fatal);
+    let damaged = if is_suspect { find_damaged(&trees)? } else { Vec::new() };
+    if damaged.is_empty() {
+        return Ok((trees, has_loss));
+    }
+    report(DAMAGED)?;
+    rebuild(shard, trees, &damaged)?;
+    Ok((open_trees(&directory, cache_bytes)?, true))
+}
+
 /// Opens and verifies the trees of a store, and completes an interrupted clear.
 pub(super) fn recover(
     options: &Options,
     disk: &DiskOptions,
     cache_bytes: u64,
 ) -> fjall::Result<(Trees, Ledger, StoreState)> {
-    let is_own = |name: &str| [LSM_DIRECTORY, SCRATCH_DIRECTORY, UNUSABLE].contains(&name);
-    if !files::list(&disk.directory)?.iter().all(|it| is_own(&files::name_of(it))) {
-        return Err(io::Error::other("its records were written by another backend").into());
-    }
+    check_backend(&disk.directory)?;
     files::remove_tree(&disk.directory.join(SCRATCH_DIRECTORY))?;
+    let (trees, has_loss) = open_usable(options, disk, cache_bytes)?;
+    remove_marker(&disk.directory)?;
+    // A compaction may meet a corrupt block at any time.
+    start_run(options, disk, trees, has_loss).inspect_err(|_| mark_suspect(&disk.directory))
+}
+
+fn start_run(
+    options: &Options,
+    disk: &DiskOptions,
+    trees: Trees,
+    has_loss: bool,
+) -> fjall::Result<(Trees, Ledger, StoreState)> {
     let directory = disk.directory.join(LSM_DIRECTORY);
-    let finding = inspect(&directory, cache_bytes, options.range, &disk.loss.lineage)?;
-    let evidence = finding.evidence();
-    if let Some(evidence) = evidence {
-        let (directory, evidence) = (disk.directory.display().to_string(), evidence.to_owned());
-        if disk.loss.is_fatal {
-            return Err(io::Error::other(DataLoss { directory, evidence }).into());
-        }
-        tracing::error!(directory, evidence, "acknowledged writes may have been lost");
-    }
-    let trees = match finding {
-        Finding::Intact(trees) | Finding::Incomplete(trees, _) => trees,
-        Finding::Unusable(_, values) => {
-            // An outdated value would have the version of its record, so no repair would replace it.
-            let omitted = values.filter(|_| options.tombstones == Tombstones::Keep);
-            salvage(&disk.directory, &|part| Some(part) != omitted.as_deref())?;
-            open_trees(&directory, cache_bytes)?
-        }
-        Finding::Foreign => {
-            salvage(&disk.directory, &|_| false)?;
-            open_trees(&directory, cache_bytes)?
-        }
-    };
     if trees.read_state()?.is_some_and(|it| it.is_clearing) {
         trees.clear()?;
     }
-    let ledger = Ledger::open(&directory, &trees, disk.loss.lineage.clone(), evidence.is_some())?;
-    if evidence.is_some() {
+    let ledger = Ledger::open(&directory, &trees, disk.loss.lineage.clone(), has_loss)?;
+    if has_loss {
         reconcile(&trees, options)?;
     }
     let state = trees.read_state()?.unwrap_or_default();
@@ -191,9 +238,10 @@ pub fn check_lsm_shard(directory: &Directory, index: u16) -> io::Result<LsmRepor
         let finding = inspect(&scratch, CHECK_CACHE_BYTES, range, &directory.lineage(index))?;
         let mut report = LsmReport { loss: finding.evidence(), ..LsmReport::default() };
         if let Finding::Intact(trees) | Finding::Incomplete(trees, _) = finding {
-            match read_all(&trees, &mut report) {
-                Err(error) if is_damage(&error) => report.loss = Some("records are unreadable"),
-                result => result?,
+            if find_damaged(&trees)?.is_empty() {
+                count(&trees, &mut report)?;
+            } else {
+                report.loss = Some(DAMAGED);
             }
         }
         Ok::<_, fjall::Error>(report)
@@ -202,15 +250,12 @@ pub fn check_lsm_shard(directory: &Directory, index: u16) -> io::Result<LsmRepor
     files::remove_tree(&scratch).and(report)
 }
 
-fn read_all(trees: &Trees, report: &mut LsmReport) -> fjall::Result<()> {
+fn count(trees: &Trees, report: &mut LsmReport) -> fjall::Result<()> {
     let state = trees.read_state()?.unwrap_or_default();
     report.key_count = state.totals.key_count.saturating_sub(state.totals.hidden_count);
     report.payload_bytes = state.totals.payload_bytes;
     report.table_count = trees.records.table_count() + trees.values.table_count();
     report.disk_bytes = trees.usage().used_bytes;
     report.record_count = state.totals.key_count + state.totals.tombstone_count;
-    for tree in trees.all() {
-        tree.iter().try_for_each(|guard| guard.value().map(drop))?;
-    }
     Ok(())
 }

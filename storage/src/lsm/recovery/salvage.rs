@@ -98,8 +98,13 @@ impl Assembly {
 }
 
 /// Replaces the database of a shard with one that has its usable parts, among those that `is_wanted`
-/// accepts. The new database has [`LOSS_KEY`], and must be [reconciled](reconcile).
-pub(super) fn salvage(shard: &Path, is_wanted: &dyn Fn(&Path) -> bool) -> fjall::Result<()> {
+/// accepts, and with what `fill` adds. The new database has [`LOSS_KEY`], and must be
+/// [reconciled](reconcile).
+pub(super) fn salvage(
+    shard: &Path,
+    is_wanted: &dyn Fn(&Path) -> bool,
+    fill: impl FnOnce(&Trees) -> fjall::Result<()>,
+) -> fjall::Result<()> {
     let (old, scratch) = (shard.join(LSM_DIRECTORY), shard.join(SCRATCH_DIRECTORY));
     let entries = files::list(&old.join(TREES_DIRECTORY))?;
     let ids = entries.iter().filter_map(|it| files::name_of(it).parse::<usize>().ok());
@@ -127,6 +132,7 @@ pub(super) fn salvage(shard: &Path, is_wanted: &dyn Fn(&Path) -> bool) -> fjall:
         journals.iter().try_for_each(|it| assembly.add_journal(it))?;
     }
     let trees = assembly.open()?;
+    fill(&trees)?;
     trees.state.insert(LOSS_KEY, [])?;
     trees.state.remove(MARKS_KEY)?;
     trees.database.persist(PersistMode::SyncAll)?;
