@@ -14,7 +14,7 @@ use crate::topology::replica_set::{ReplicaSet, majority};
 use crate::wire::message::Reason;
 
 /// The ID of an operation. It is unique on its core for the lifetime of the node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
 /// Identifies a source of operations, such as a connection. Its operations on one key take effect
@@ -146,7 +146,10 @@ impl OpError {
 
 const fn refusal_message(reason: Reason) -> &'static str {
     match reason {
-        Reason::Epoch | Reason::Frozen | Reason::NotReplica => "the topology is being changed",
+        Reason::Epoch | Reason::NotReplica => "the topology is being changed",
+        Reason::Frozen => {
+            "the replicas are behind with their writes, or the topology is being changed"
+        }
         Reason::Empty => "the replicas have lost their data",
         Reason::Recovering => "the replicas are recovering and may be missing acknowledged writes",
         Reason::Drift => "this node's clock is too far ahead",

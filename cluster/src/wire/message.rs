@@ -22,7 +22,7 @@ pub const NO_REPLY: RequestId = 0;
 pub enum Reason {
     /// The request refers to a different topology than the replica's.
     Epoch,
-    /// A topology change is in progress. The request should be retried.
+    /// A topology change is in progress, or the replica has a backlog. The request should be retried.
     Frozen,
     /// The node is not a replica of the key.
     NotReplica,

@@ -20,6 +20,8 @@
 //!   messages about a key are processed in arrival order.
 //! - The first message of a queue waits for exactly one ticket, and every ticket eventually becomes
 //!   ready, so every queue drains.
+//! - While the waiting requests and replies exceed their limit, further requests are told to retry.
+//!   Coordinators need not wait for this replica, so nothing else would limit its memory.
 //! - A reply is released when the WAL is durable up to its position. If the WAL fails first, the
 //!   reply is dropped: after a restart its record may or may not exist, so the replica must claim
 //!   neither.
@@ -51,6 +53,9 @@ use crate::backend::{
 use crate::budget::Lease;
 use crate::changes::ChangeLog;
 
+/// The default size of the requests and replies that may wait for one store, in bytes.
+pub const BACKLOG_BYTES_MAX: usize = 64 << 20;
+
 /// A reply to a coordinator.
 #[derive(Debug)]
 pub struct Response<S> {
@@ -62,6 +67,18 @@ pub struct Response<S> {
     pub reply: Reply,
     /// The archived record that accompanies the reply.
     pub record: Option<mutation::Archive>,
+}
+
+impl<S> Response<S> {
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.record.as_ref().map_or(0, |it| it.len())
+    }
+
+    /// Returns the reply that rejects a request, unless its sender expects none.
+    fn refusal(source: S, token: Token, request: PeerRequest, reason: Reason) -> Option<Self> {
+        let reply = Reply::new(request.id, ReplyKind::Refused { epoch: request.epoch, reason });
+        (request.id != 0).then_some(Self { source, token, reply, record: None })
+    }
 }
 
 /// A request that is waiting for the store.
@@ -94,6 +111,9 @@ pub struct ReplicaStore<S> {
     waiting_bytes: usize,
     /// Held replies, ordered by the WAL position that they wait for and then by arrival.
     held: BTreeMap<(LogPosition, u64), Response<S>>,
+    held_bytes: usize,
+    /// The limit for `waiting_bytes` and `held_bytes` together.
+    backlog_bytes_max: usize,
     /// Arrival number of the latest held reply.
     held_sequence: u64,
     replies: VecDeque<Response<S>>,
@@ -114,6 +134,8 @@ impl<S> ReplicaStore<S> {
             waiting_count: 0,
             waiting_bytes: 0,
             held: BTreeMap::new(),
+            held_bytes: 0,
+            backlog_bytes_max: BACKLOG_BYTES_MAX,
             held_sequence: 0,
             replies: VecDeque::new(),
             consumers: ChangeConsumers {
@@ -168,6 +190,11 @@ impl<S> ReplicaStore<S> {
         self.durability = durability;
     }
 
+    /// Replaces [`BACKLOG_BYTES_MAX`].
+    pub const fn set_backlog_limit(&mut self, bytes: usize) {
+        self.backlog_bytes_max = bytes;
+    }
+
     /// Handles a coordinator's request. `mutation` is the message's payload, and `token` is the
     /// token of its key.
     ///
@@ -187,6 +214,12 @@ impl<S> ReplicaStore<S> {
         mutation: &Mutation<'_>,
     ) -> Option<Response<S>> {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
+        if self.waiting_bytes + self.held_bytes > self.backlog_bytes_max
+            && request.kind != PeerRequestKind::Clock
+        {
+            probe!(true, "a replica with a backlog postpones a request");
+            return Response::refusal(source, token, request, Reason::Frozen);
+        }
         if let Some(queue) = self.queues.get_mut(&token) {
             let message = QueuedPeerRequest::new(source, request, mutation);
             self.waiting_count += 1;
@@ -298,10 +331,11 @@ impl<S> ReplicaStore<S> {
         while let Some(entry) = self.held.first_entry()
             && entry.key().0 <= durable
         {
+            self.held_bytes -= entry.get().memory_bytes();
             self.replies.push_back(entry.remove());
         }
         if self.store.has_failed() {
-            self.held.clear();
+            (self.held, self.held_bytes) = (BTreeMap::new(), 0);
         }
     }
 
@@ -577,6 +611,7 @@ impl<S> ReplicaStore<S> {
             None => self.replies.push_back(response),
             Some(position) => {
                 self.held_sequence += 1;
+                self.held_bytes += response.memory_bytes();
                 self.held.insert((position, self.held_sequence), response);
             }
         }
@@ -584,13 +619,12 @@ impl<S> ReplicaStore<S> {
 
     /// Rejects a message whose record cannot be read.
     fn reject(&mut self, token: Token, message: QueuedPeerRequest<S>) {
-        let PeerRequest { id, epoch, .. } = message.request;
-        // Request id 0 means that the sender expects no reply.
-        if id == 0 {
-            return;
-        }
-        let reply = Reply::new(id, ReplyKind::Refused { epoch, reason: Reason::Failed });
-        self.replies.push_back(Response { source: message.source, token, reply, record: None });
+        self.replies.extend(Response::refusal(
+            message.source,
+            token,
+            message.request,
+            Reason::Failed,
+        ));
     }
 
     /// Registers the ticket that a token's queue waits for, starting a read if one is needed.

@@ -9,6 +9,7 @@ use gridkv_core::account::RequestLimits;
 use gridkv_core::account::working_memory::WorkingLimits;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::view::TaskLimits;
+use gridkv_storage::replica::BACKLOG_BYTES_MAX;
 
 use crate::world::stream::stream;
 
@@ -21,6 +22,8 @@ pub(crate) struct Scarcity {
     working: WorkingLimits,
     /// The longest value that a replica sends for a plain read.
     pub(crate) reply_bytes_max: usize,
+    /// The size of the requests and replies that may wait for a replica's store.
+    backlog_bytes_max: usize,
 }
 
 impl Scarcity {
@@ -40,11 +43,13 @@ impl Scarcity {
                 permit_work: [0, 2_000, defaults.permit_work][rng.usize(..3)],
             },
             reply_bytes_max: [0, REPLY_BYTES_MAX, REPLY_BYTES_MAX][rng.usize(..3)],
+            backlog_bytes_max: [500, BACKLOG_BYTES_MAX, BACKLOG_BYTES_MAX][rng.usize(..3)],
         }
     }
 
     pub(crate) fn apply(self, core: &mut Core) {
         core.budget().limits().update(|limits| RequestLimits { working: self.working, ..limits });
+        core.shards.iter_mut().for_each(|shard| shard.set_backlog_limit(self.backlog_bytes_max));
         for view in core.shards.views() {
             if let Some(work) = self.step_work {
                 view.set_step_work(work);

@@ -136,6 +136,11 @@ impl Shard {
         (self.replica.waiting_count(), self.replica.held_count())
     }
 
+    /// See [`gridkv_storage::replica::ReplicaStore::set_backlog_limit`].
+    pub const fn set_backlog_limit(&mut self, bytes: usize) {
+        self.replica.set_backlog_limit(bytes);
+    }
+
     /// Returns the store, for verifying its contents.
     pub fn store_mut(&mut self) -> &mut dyn gridkv_storage::Storage {
         self.replica.store_mut()

@@ -259,6 +259,22 @@ fn repeated_waits_for_space_keep_order() {
 }
 
 #[test]
+fn backlog_of_a_hung_disk_is_bounded() {
+    for (write_count, read_count) in [(1_000, 0), (1, 1_000)] {
+        let mut fixture = Fixture::new(Durability::Commit);
+        fixture.shard.set_backlog_limit(1 << 20);
+        (1..=write_count).for_each(|time| fixture.write(1, b"key", &[7; 100 << 10], time));
+        (0..read_count).for_each(|_| fixture.read(1, b"key"));
+        assert!(fixture.shard.waiting_bytes() + fixture.shard.held_bytes < 2 << 20);
+        let postponed = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Frozen };
+        assert!(fixture.replies.len() > 100 && fixture.replies.iter().all(|it| it.1 == postponed));
+        fixture.run_until_idle();
+        fixture.read(2, b"key");
+        assert!(matches!(fixture.replies[..], [(2, ReplyKind::Found { .. }, Some(_))]));
+    }
+}
+
+#[test]
 fn queue_reads_its_record_once() {
     let mut fixture = Fixture::new(Durability::Commit);
     fixture.write(0, b"larger than the cache", &[7; 2 * CACHE_BYTES as usize], 1);
