@@ -12,6 +12,8 @@ use crate::model::{Timestamp, Version};
 
 /// An idle head keeps a buffer of up to this many bytes.
 const IDLE_BYTES_MAX: usize = 256;
+/// A committed head keeps a buffer of up to this many bytes for the next batch.
+const COMMITTED_BYTES_MAX: usize = 4 << 10;
 /// A batch with more records gets a sorted index.
 const SCANNED_COUNT_MAX: usize = 64;
 
@@ -167,8 +169,17 @@ impl Head {
         self.is_open = false;
         self.unsettled_since = None;
         self.bytes.truncate(self.records_start);
+        if self.bytes.capacity() > COMMITTED_BYTES_MAX {
+            self.bytes.shrink_to_fit();
+        }
         self.index.clear();
         self.sorted = Box::default();
+    }
+
+    /// Returns the size of the records of the open batch, including those in parts, in bytes.
+    #[inline]
+    pub(super) fn record_bytes(&self) -> usize {
+        self.bytes.len() - self.records_start + self.parts.as_deref().map_or(0, PartList::bytes)
     }
 
     /// Returns the bytes that the head has allocated, without its parts.

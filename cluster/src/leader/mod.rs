@@ -48,6 +48,8 @@
 //! - **F4.** A leader that makes progress extends the deadline of a group that could still run, and
 //!   reports that. So does a candidate that waits for a lease. It declines such a group when its term ends. A core keeps the deadline of a group
 //!   that is in doubt, because the receipt that it asks for is not extended.
+//! - **F5.** Time in a queue is not silence. A group, round, transfer or wait for the store makes
+//!   progress whenever the node or store that it waits for serves an earlier request of the same core.
 //!
 //! # Large batches
 //!
@@ -56,7 +58,8 @@
 //! - **L2.** While such a batch is open, it counts as writing every key of its slot (P2, R3, G3).
 //! - **L3.** A replica records that the batch is committed before it removes a part that it has
 //!   applied. It then applies the others before it votes again, also after a restart.
-//! - **L4.** A long command or reply is sent in pieces. Its message comes with the last one.
+//! - **L4.** A long command or reply is sent in pieces. Its message comes with the last one. A command
+//!   keeps its working memory until its reply has been fetched.
 //! - **L5.** A receipt refers to the parts of a long reply. A replica accepts a batch only when it has
 //!   those of all its receipts, and keeps them as long as its head has the receipt.
 //!

@@ -100,6 +100,10 @@ impl PartList {
         self.parts.len().try_into().expect("the number of parts is bounded")
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.parts.iter().map(|it| it.bytes.len()).sum()
+    }
+
     /// Returns their numbers in the write-ahead log.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u16> {
         self.parts.iter().map(|it| it.number).filter(|it| *it > 0)

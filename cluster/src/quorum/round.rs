@@ -76,7 +76,12 @@ impl Round {
 
     /// Returns true if a responsive replica may still vote.
     pub fn expects_votes(&self, view: &View) -> bool {
-        self.targets.pending().any(|node| view.is_responsive(node))
+        self.pending().any(|node| view.is_responsive(node))
+    }
+
+    /// Returns the replicas that have been asked, and may still vote.
+    pub fn pending(&self) -> impl Iterator<Item = NodeId> {
+        self.targets.pending()
     }
 
     /// Returns the reason why no quorum can vote any more, or `None` if one can.

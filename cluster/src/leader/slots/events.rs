@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use super::state::{SlotRequests, SlotState};
 use super::{Host, Request, Sender, SlotDriver, Slots};
 use crate::leader::{Head, Instance, Lease, Message};
-use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View};
+use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View, split_request_id};
 use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
@@ -112,6 +112,7 @@ impl<R: Request> Slots<R> {
         self.follow_shared_head(now.at, slot, &mut state);
         let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
         work.is_deferred = false;
+        self.backlog_bytes -= work.backlog_bytes();
         let (view, slots) = (&*view, &mut *self);
         let mut driver = SlotDriver {
             now,
@@ -151,6 +152,7 @@ impl<R: Request> Slots<R> {
         let needs_loaded = work.needs_loaded();
         work.disk.has_failed &= needs_loaded;
         work.is_runnable = false;
+        self.backlog_bytes += work.backlog_bytes();
         if work.is_idle() {
             self.active.remove(instance);
             if instance.is_shared {
@@ -193,9 +195,11 @@ impl<R: Request> Slots<R> {
         }
     }
 
-    /// Starts an event loop iteration: resumes deferred slots and ends expired avoidances.
+    /// Starts an event loop iteration: resumes deferred slots, and drops what has expired.
     pub fn start_iteration(&mut self, now: Now, coordinator: &Coordinator) {
         self.runnable.append(&mut self.deferred);
+        self.sent_piece_bytes = 0;
+        self.retired.expire(now.at);
         let count = self.avoided.len();
         self.avoided.retain(|node, until| {
             let is_reachable = || coordinator.view().is_some_and(|it| it.reachable.contains(node));
@@ -235,6 +239,12 @@ impl<R: Request> Slots<R> {
             self.runnable.push(slot);
         }
         self.entry(slot).insert(state).work.insert(work)
+    }
+
+    /// Records a vote for the round `id` that is not passed to its slot.
+    #[inline]
+    pub fn on_absorbed_vote(&mut self, now: Instant, node: NodeId, id: u64) {
+        self.answers.record(now, node, split_request_id(id).0);
     }
 
     /// Stops asking `node` to lead, for a few seconds.
@@ -341,6 +351,7 @@ impl<H: Host> SlotDriver<'_, H> {
             Event::Ready { has_failed } => {
                 self.work.disk.has_failed |= has_failed;
                 self.work.disk.pending_count -= 1;
+                self.slots.answers.record(self.now.at, self.local, self.work.disk.id);
             }
         }
     }

@@ -54,12 +54,16 @@ pub use self::state::Slots;
 use std::time::Duration;
 
 use self::state::{SlotRequests, SlotState};
-use crate::leader::{Decline, Instance, Lease, Message};
+use self::transfer::Pull;
+use crate::leader::{Decline, Instance, LeaderBatch, Lease, Message};
 use crate::model::archive::Packed;
 use crate::quorum::{OpError, RecordError, View};
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Reason;
-use crate::{NodeId, Now, Slot};
+use crate::{NodeId, Now, Slot, probe};
+
+/// The size of the batches that may wait for the stores of a core, in [pieces](Host::piece_bytes).
+const BACKLOG_PIECE_COUNT_MAX: usize = 32;
 
 /// One slot or cohort and its surroundings, for the duration of one event.
 struct SlotDriver<'a, H: Host> {
@@ -92,6 +96,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Handles a message, or queues it while the slot waits.
     fn receive(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
+        self.record_answer(sender.node, id, message);
         let is_for_round = || self.work.round.as_ref().is_some_and(|it| it.votes.id == id);
         match *message {
             Message::Forward(group) => self.on_forward(sender, id, &group, None),
@@ -109,17 +114,45 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.on_working(sender.node, id, deadline, patience);
             }
             Message::Offer { transfer, bytes } => self.on_offer(sender, id, transfer, bytes),
-            Message::Pull { transfer, index } => self.on_pull(sender, transfer, index),
+            Message::Pull { transfer, index } => {
+                self.queue_pull(Pull { sender, id, transfer, index });
+            }
             Message::Piece { transfer, index, bytes, message } => {
                 self.on_part(transfer, index, bytes);
                 self.on_piece(transfer, index, bytes, message);
             }
+            Message::Accept { batch: LeaderBatch { parts: Some(_), .. }, .. }
+                if self.is_backlog_full() =>
+            {
+                self.postpone(sender, id);
+            }
             _ if self.work.is_waiting() || !self.try_handle(sender, id, message) => {
-                self.work.disk.park(sender, id, message);
+                let has_records = matches!(
+                    message,
+                    Message::Accept { .. } | Message::Confirm { .. } | Message::Merge(_)
+                );
+                if has_records && self.is_backlog_full() {
+                    self.postpone(sender, id);
+                } else {
+                    self.work.disk.park(sender, id, message);
+                }
                 self.preempt_fetch(message);
             }
             _ => {}
         }
+    }
+
+    /// Returns true if this core is so far behind its leaders that it takes no further records that it
+    /// cannot store at once. They need not wait for it, so nothing else would limit its memory.
+    fn is_backlog_full(&mut self) -> bool {
+        self.slots.backlog_bytes + self.work.disk.parked_bytes
+            > BACKLOG_PIECE_COUNT_MAX * self.host.piece_bytes()
+    }
+
+    /// Has the sender repeat its request, if it needs the response.
+    fn postpone(&mut self, sender: Sender, id: u64) {
+        probe!(true, "a replica with a backlog postpones a batch");
+        self.send(sender.reply_to, id, &Message::Refused(Reason::Frozen));
     }
 
     /// Handles a request to the acceptor, or its response. Returns false if it has to wait.
@@ -153,7 +186,9 @@ impl<H: Host> SlotDriver<'_, H> {
             && let Some((sender, id, bytes)) = self.work.disk.parked.pop_front()
         {
             let message = Message::unpack(&mut &bytes[..]).expect("the message was validated");
-            if !self.try_handle(sender, id, &message) {
+            if self.try_handle(sender, id, &message) {
+                self.work.disk.parked_bytes -= bytes.len();
+            } else {
                 self.work.disk.parked.push_front((sender, id, bytes));
             }
             self.check_term();
@@ -174,6 +209,7 @@ impl<H: Host> SlotDriver<'_, H> {
             RecordError::Refused(reason) => reason,
             RecordError::Busy if std::mem::take(&mut self.work.disk.has_failed) => Reason::Failed,
             RecordError::Busy => {
+                self.work.disk.id = self.node.coordinator.allocate_id();
                 self.work.disk.pending_count += self.host.start_waits();
                 assert!(self.work.disk.is_waiting(), "a busy store says what to wait for");
                 return None;
@@ -185,6 +221,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Does everything that has become possible.
     fn advance(&mut self) {
+        self.serve_pulls();
         self.resume_parked();
         self.check_term();
         while !self.work.is_idle() {

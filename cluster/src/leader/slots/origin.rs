@@ -10,7 +10,7 @@ use crate::leader::{
     CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route, SlotList,
 };
 use crate::model::archive::{List, pack_all};
-use crate::quorum::OpError;
+use crate::quorum::{OpError, OpId};
 use crate::{Instant, NodeId, WallTime, probe};
 
 /// Limits of a group. A larger command is sent alone.
@@ -93,7 +93,8 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         (sent.target, sent.was_responsive, sent.sent_at) =
             (Some(target), self.view.is_responsive(target), self.now.at);
-        self.work.origin.group = Some(sent);
+        self.work.origin.group = Some(SentGroup { reported_at: None, ..sent });
+        self.work.origin.queued_behind.get_or_insert(OpId(sent.id));
         let (mut excluded, mut slots) = (Vec::new(), Vec::new());
         if self.is_shared {
             slots.reserve(sent.count * size_of::<u16>());
@@ -158,6 +159,7 @@ impl<H: Host> SlotDriver<'_, H> {
             target: None,
             was_responsive: true,
             sent_at: self.now.at,
+            reported_at: None,
         };
         let mut packer = CommandPacker::new(commands);
         let is_offered =
@@ -260,8 +262,9 @@ impl<H: Host> SlotDriver<'_, H> {
         else {
             return;
         };
-        group.sent_at = self.now.at + patience;
+        (group.sent_at, group.reported_at) = (self.now.at + patience, Some(self.now.at));
         origin.progress_at = group.sent_at;
+        origin.queued_behind = Some(self.node.coordinator.allocate_id());
         if !group.is_in_doubt {
             group.deadline = group.deadline.max(deadline);
         }
@@ -332,20 +335,36 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Replaces an unresponsive leader, and fails the requests whose time is up.
     pub(super) fn check_origin_timeouts(&mut self) {
-        if let Some(SentGroup { target: Some(node), was_responsive, sent_at, bytes, .. }) =
-            self.work.origin.group
+        if let Origin { group: Some(group), queued_behind: Some(id), progress_at, .. } =
+            &mut self.work.origin
+            && let Some(node) = group.target
+            && let moved_at = self.slots.answers.latest_before(node, *id)
+            && moved_at > group.sent_at
+        {
+            (group.sent_at, *progress_at) = (moved_at, moved_at.max(*progress_at));
+        }
+        if let Some(SentGroup {
+            target: Some(node),
+            was_responsive,
+            sent_at,
+            reported_at,
+            bytes,
+            ..
+        }) = self.work.origin.group
         {
             let timeout = self.node.coordinator.leader_timeout(node, ROUND_TRIP_COUNT)
                 + Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
             // After a pause of this process, the response may be waiting in a socket.
             let since = sent_at.max(self.node.resumed_at);
+            // One slot's timeout must not end the work on which the same leader is still reporting.
+            let is_reporting = reported_at.is_some_and(|at| self.now.at < at + timeout);
             if self.now.at >= since + timeout * (1 + self.work.origin.timeout_count) {
                 probe!(true, "a leader times out");
                 self.work.origin.timeout_count += 1;
                 self.slots.avoid(self.now, node);
                 self.give_up_on(node);
             } else if !self.view.reachable.contains(&node)
-                || (was_responsive && !self.view.is_responsive(node))
+                || (was_responsive && !is_reporting && !self.view.is_responsive(node))
             {
                 self.give_up_on(node);
             }
@@ -409,5 +428,6 @@ impl<H: Host> SlotDriver<'_, H> {
         let origin = &mut self.work.origin;
         (origin.route, origin.error, origin.retry_at, origin.timeout_count) =
             (Route::default(), None, Instant::ZERO, 0);
+        origin.queued_behind = None;
     }
 }

@@ -26,21 +26,19 @@ use crate::wire::message::Reason;
 use crate::{Instant, Mutation, NodeId, Token, probe};
 
 /// Parts that no head refers to are dropped once they have not been used for this long.
-const LINGER: Duration = Duration::from_secs(2);
+pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 const MALFORMED: RecordError = RecordError::Refused(Reason::Failed);
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
-/// The number of lists that a leader keeps for slow replicas and origins.
-const RETIRED_COUNT_MAX: usize = 2;
+/// The size of the retired parts of a core, in [pieces](Host::piece_bytes).
+const RETIRED_PIECE_COUNT_MAX: usize = 32;
 
 /// The parts of a slot, other than the records of its open batch.
 #[derive(Default)]
 pub(super) struct LooseParts {
     staged: Vec<PartList>,
-    /// Those that a peer may still be fetching, although the head no longer needs them.
-    retired: VecDeque<PartList>,
     /// The numbers of the parts to remove from the write-ahead log.
     obsolete: Vec<u16>,
     /// The time of the last step with any part of the slot.
@@ -48,23 +46,24 @@ pub(super) struct LooseParts {
 }
 
 impl LooseParts {
-    fn discard(&mut self, list: PartList, may_be_fetched: bool) {
+    pub(super) fn bytes(&self) -> usize {
+        self.staged.iter().map(PartList::bytes).sum()
+    }
+
+    fn discard(&mut self, list: &PartList) {
         self.obsolete.extend(list.numbers());
-        if may_be_fetched {
-            self.retired.truncate(RETIRED_COUNT_MAX - 1);
-            self.retired.push_front(list);
-        }
     }
 
     fn take_staged(&mut self, id: u64) -> Option<PartList> {
         self.staged.extract_if(.., |it| it.id == id).next()
     }
 
-    /// Discards the staged parts to which no receipt of `batch` refers.
-    fn discard_unused(&mut self, batch: &LeaderBatch<'_>, may_be_fetched: bool) {
+    /// Discards and returns the staged parts to which no receipt of `batch` refers.
+    fn discard_unused(&mut self, batch: &LeaderBatch<'_>) -> Vec<PartList> {
         let is_used = |id| long_replies(batch).any(|it| it.id == id);
         let unused: Vec<_> = self.staged.extract_if(.., |it| !is_used(it.id)).collect();
-        unused.into_iter().for_each(|it| self.discard(it, may_be_fetched));
+        unused.iter().for_each(|it| self.discard(it));
+        unused
     }
 }
 
@@ -161,9 +160,9 @@ impl<R: Request> SlotState<R> {
         self.staged(id).map_or(0, PartList::count)
     }
 
-    /// Returns a part, if this replica has it.
+    /// Returns a part that is staged or in the head.
     pub(super) fn part(&self, id: u64, index: u32) -> Option<&[u8]> {
-        let loose = self.loose.iter().flat_map(|it| it.staged.iter().chain(&it.retired));
+        let loose = self.loose.iter().flat_map(|it| &it.staged);
         let mut lists = loose.chain(self.head.parts.as_deref()).filter(|it| it.id == id);
         lists.find_map(|it| Some(&it.parts.get(index as usize)?.bytes[..]))
     }
@@ -223,7 +222,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let result = self.extend_list(&mut list, bytes, contents);
         match result {
             Ok(()) | Err(RecordError::Busy) => self.use_parts().staged.push(list),
-            Err(_) => self.use_parts().discard(list, false),
+            Err(_) => self.use_parts().discard(&list),
         }
         result
     }
@@ -363,8 +362,9 @@ impl<H: Host> SlotDriver<'_, H> {
             (new.version, new.applied_count) = (version, 0);
             self.state.head.parts = Some(new);
         }
-        loose.discard_unused(&self.state.head.batch(), self.state.leader.is_some());
-        old.into_iter().for_each(|it| loose.discard(*it, false));
+        let unused = loose.discard_unused(&self.state.head.batch());
+        old.into_iter().for_each(|it| loose.discard(&it));
+        unused.into_iter().for_each(|it| self.retire(it));
     }
 
     /// Applies the next part of the open batch, which is committed. Fails with
@@ -410,8 +410,16 @@ impl<H: Host> SlotDriver<'_, H> {
     #[inline]
     pub(super) fn retire_parts(&mut self) {
         if let Some(list) = self.state.head.parts.take() {
-            let is_leader = self.state.leader.is_some();
-            self.use_parts().discard(*list, is_leader);
+            self.use_parts().discard(&list);
+            self.retire(*list);
+        }
+    }
+
+    /// Keeps parts that the head no longer needs, if a peer may still be fetching them.
+    fn retire(&mut self, list: PartList) {
+        if self.state.leader.is_some() {
+            let bytes_max = RETIRED_PIECE_COUNT_MAX * self.host.piece_bytes();
+            self.slots.retired.push(self.now.at, list, bytes_max);
         }
     }
 
@@ -431,14 +439,11 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Drops the parts that nobody needs.
     pub(super) fn maintain_parts(&mut self) -> Result {
         let Some(loose) = &mut self.state.loose else { return Ok(()) };
-        if loose.used_at + LINGER <= self.now.at {
-            loose.retired.clear();
-            if self.work.is_idle() {
-                loose.discard_unused(&self.state.head.batch(), false);
-            }
+        if loose.used_at + LINGER <= self.now.at && self.work.is_idle() {
+            loose.discard_unused(&self.state.head.batch());
         }
         self.remove_obsolete_parts()?;
-        self.state.loose.take_if(|it| it.staged.is_empty() && it.retired.is_empty());
+        self.state.loose.take_if(|it| it.staged.is_empty());
         Ok(())
     }
 

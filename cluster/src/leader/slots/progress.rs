@@ -1,13 +1,14 @@
-//! Tells the origins of waiting groups that their leader is making progress (F4), so that timeouts
-//! detect only silence.
+//! Tells the origins of waiting groups that their leader is making progress (F4, F5), so that
+//! timeouts detect only silence.
 
 use std::time::Duration;
 
 use super::outbox::{Address, Sender};
+use super::state::InFlight;
 use super::{Attempt, Host, SlotDriver};
-use crate::WallTime;
 use crate::leader::{Message, Parts};
-use crate::quorum::PLAIN_BYTES_MAX;
+use crate::quorum::{OpId, PLAIN_BYTES_MAX, split_request_id};
+use crate::{Instant, NodeId, WallTime, probe};
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -63,13 +64,53 @@ impl<H: Host> SlotDriver<'_, H> {
         }
     }
 
-    /// Repeats the reports while a large batch is replicated, for groups that have arrived since. A
-    /// replica that is making steps with parts reports to the leaders whose requests are queued.
+    /// Records a message that shows that `from` has served the request `id` (F5).
+    #[inline]
+    pub(super) fn record_answer(&mut self, from: NodeId, id: u64, message: &Message<'_>) {
+        let request = match message {
+            Message::Accepted
+            | Message::Opened(_)
+            | Message::Promised(_)
+            | Message::PromisedExcept(_)
+            | Message::Confirmed { .. }
+            | Message::Fetched { .. } => split_request_id(id).0,
+            Message::Done { .. } => OpId(id),
+            // Release 0.4.0 does not return the ID of a `Pull`.
+            Message::Piece { .. } if id != 0 => OpId(id),
+            _ => return,
+        };
+        self.slots.answers.record(self.now.at, from, request);
+    }
+
+    /// Returns when a request was last served that is ahead of what this slot waits for (F5).
+    fn queue_moved_at(&self) -> Instant {
+        let (work, answers) = (&*self.work, &self.slots.answers);
+        if work.disk.is_waiting() {
+            answers.latest_before(self.local, work.disk.id)
+        } else if let Some(fetch) = &work.fetch {
+            answers.latest_before(fetch.window.from, fetch.window.pull_id)
+        } else if let Some(InFlight { votes, started, .. }) = &work.round {
+            let id = split_request_id(votes.id).0;
+            let times = votes.pending().map(|node| answers.latest_before(node, id));
+            times.filter(|at| *at > started.at).max().unwrap_or_default()
+        } else {
+            Instant::ZERO
+        }
+    }
+
+    /// Reports while the slot moves up in a queue, and repeats the reports while a large batch is
+    /// replicated, for groups that have arrived since. A replica that is moving up, or making steps
+    /// with parts, reports to the leaders whose requests are queued.
     pub(super) fn repeat_progress(&mut self) {
-        if self.now.at < self.state.busy_until {
+        let is_moving = self.queue_moved_at() > self.state.busy_until;
+        if is_moving {
+            probe!(true, "a slot moves up in a queue");
+            self.extend_patience(Duration::ZERO);
+        } else if self.now.at < self.state.busy_until {
             self.report_progress(REPORT_INTERVAL);
         }
-        if self.state.loose.as_ref().is_some_and(|it| self.now.at < it.used_at + REPORT_INTERVAL) {
+        let loose = self.state.loose.as_ref();
+        if is_moving || loose.is_some_and(|it| self.now.at < it.used_at + REPORT_INTERVAL) {
             for &(Sender { reply_to, .. }, id, _) in &self.work.disk.parked {
                 if id != 0 && matches!(reply_to, Address::Link(_)) {
                     self.slots.outbox.push(reply_to, self.instance(), id, &Message::Working);
@@ -104,9 +145,10 @@ impl<H: Host> SlotDriver<'_, H> {
         let (group, batch) = (&self.work.groups[index], self.state.head.batch());
         let has_receipt =
             batch.receipts.iter().any(|it| it.origin == group.origin && it.id >= group.id);
-        // A candidate may lack the receipt that a group without commands asks for.
+        // A candidate may lack the receipt that a group without commands asks for. Without a term,
+        // nothing would decline the group after another leader has committed its receipt.
         let is_known =
-            group.command_count > 0 || self.state.leader.as_ref().is_some_and(|it| it.is_serving);
+            self.state.leader.as_ref().is_some_and(|it| group.command_count > 0 || it.is_serving);
         if is_known
             && !has_receipt
             && !self.is_expired(group, batch.time)

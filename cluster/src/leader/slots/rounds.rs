@@ -395,9 +395,18 @@ impl<H: Host> SlotDriver<'_, H> {
             let mut group = self.work.groups.pop_front().expect("the group is queued");
             let (count, results) = (group.run_count, List::new(&group.results));
             let done = Message::Done { committed, count, results, slots: SlotList(&group.slots) };
-            match group.attempt.take_reply().filter(|_| count > 0 && !group.has_receipt) {
-                Some(reply) => self.offer_reply(&group, reply, &done),
-                None => self.respond(&group, &done),
+            let staged = group.attempt.long_reply().and_then(|it| it.id.get().copied());
+            match (group.attempt.take_reply().filter(|_| count > 0 && !group.has_receipt), staged) {
+                (Some(reply), _) => {
+                    let attempt = std::mem::take(&mut group.attempt);
+                    self.offer_reply(&group, (reply, attempt), &done);
+                }
+                (None, Some(id)) if count > 0 => {
+                    let attempt = std::mem::take(&mut group.attempt);
+                    self.await_fetch(&group, id, attempt);
+                    self.respond(&group, &done);
+                }
+                (None, _) => self.respond(&group, &done),
             }
             self.slots.recycle(group.commands);
             self.slots.recycle(group.results);

@@ -202,7 +202,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
         }
         let origin = &mut self.work.origin;
-        (origin.progress_at, origin.timeout_count) = (self.now.at, 0);
+        (origin.progress_at, origin.queued_behind, origin.timeout_count) = (self.now.at, None, 0);
         if !returned.is_empty() {
             probe!(true, "a shared batch skips a command");
             let mut skipped = SlotSet::default();
@@ -235,7 +235,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 own.route.on_declined(node, OpError::NoLeader);
             }
         }
-        origin.timeout_count = 0;
+        (origin.queued_behind, origin.timeout_count) = (None, 0);
         self.slots.hand_to_slots(requests.into_iter(), origin.progress_at);
         self.state.sharing.paused_until = self.now.at + PAUSE;
     }

@@ -12,23 +12,30 @@ use std::time::Duration;
 
 use super::origin::NANOS_PER_BYTE;
 use super::outbox::{Address, Sender};
-use super::state::{PendingGroup, Phase};
-use super::{Host, Request, SlotDriver};
+use super::state::{Answers, PARKED_COUNT_MAX, PendingGroup, Phase};
+use super::{Host, Request, SlotDriver, Slots};
 use crate::leader::{Argument, Command, Message, Parts};
 use crate::model::archive::{List, Packed, packed_bytes, start_packing};
+use crate::quorum::OpId;
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
 
 /// Limits of the pieces that are requested but not handled. A larger one is requested alone.
 const WINDOW_COUNT_MAX: usize = 4;
 const WINDOW_BYTES: usize = 4 << 20;
+/// A core sends about this many pieces in one event loop iteration.
+const PIECES_PER_ITERATION: usize = 4;
 /// The receiver reserves the offered size only after a piece of this many bytes has arrived.
 const PROOF_BYTES: usize = 256 << 10;
 
+type AttemptOf<H> = <<H as Host>::Request as Request>::Attempt;
+
 /// The receiver's side of a transfer.
 pub(super) struct Window {
-    from: NodeId,
+    pub(super) from: NodeId,
     transfer: u64,
+    /// The ID of the latest request.
+    pub(super) pull_id: OpId,
     /// The indexes of the next piece to arrive, and of the next one to request.
     expected: u32,
     requested: u32,
@@ -44,7 +51,8 @@ impl Window {
         first: u32,
         piece_bytes: usize,
     ) -> Self {
-        Self { from, transfer, expected: first, requested: first, piece_bytes, heard_at: now }
+        let (pull_id, expected, requested) = (OpId(0), first, first);
+        Self { from, transfer, pull_id, expected, requested, piece_bytes, heard_at: now }
     }
 
     /// Counts a piece if it is the next one. Returns false otherwise.
@@ -56,12 +64,26 @@ impl Window {
         is_next
     }
 
-    /// Returns how long the next piece is overdue, allowing for its size.
-    fn silence(&self, now: Instant) -> Duration {
+    /// Returns the size of the pieces that may be in flight. A larger one counts as a full window.
+    pub(super) fn bytes(&self) -> usize {
+        self.piece_bytes.saturating_mul(WINDOW_COUNT_MAX).min(WINDOW_BYTES)
+    }
+
+    /// Returns how long the next piece is overdue, allowing for its size and for earlier requests.
+    fn silence(&mut self, now: Instant, answers: &Answers) -> Duration {
+        self.heard_at = self.heard_at.max(answers.latest_before(self.from, self.pull_id));
         now.saturating_since(
             self.heard_at + Duration::from_nanos(self.piece_bytes as u64 * NANOS_PER_BYTE),
         )
     }
+}
+
+/// A request for a piece that has not been served yet.
+pub(super) struct Pull {
+    pub(super) sender: Sender,
+    pub(super) id: u64,
+    pub(super) transfer: u64,
+    pub(super) index: u32,
 }
 
 /// A long command or reply that is being received.
@@ -76,7 +98,7 @@ pub(super) struct Download {
 }
 
 /// A long command or reply that is being sent.
-pub(super) struct Upload {
+pub(super) struct Upload<A> {
     to: NodeId,
     transfer: u64,
     /// The ID of its group.
@@ -84,8 +106,12 @@ pub(super) struct Upload {
     next_index: u32,
     /// The bytes that have been sent of the current argument, or of the reply.
     offset: usize,
+    /// Orders the last message among the requests of the core. The next `Pull` is its answer.
+    sent_id: OpId,
     used_at: Instant,
     source: Source,
+    /// The command of a reply, which has the memory for it.
+    _attempt: Option<A>,
 }
 
 enum Source {
@@ -95,6 +121,8 @@ enum Source {
     Packed,
     /// A reply, and its packed `Done`.
     Reply { bytes: Vec<u8>, message: Vec<u8> },
+    /// A reply that is staged in this many parts.
+    Staged { count: u32 },
 }
 
 impl<H: Host> SlotDriver<'_, H> {
@@ -119,7 +147,8 @@ impl<H: Host> SlotDriver<'_, H> {
         } else {
             Source::Command { is_resp3, bytes, argument: 0 }
         };
-        self.offer((to, Address::of_replica(self.view, to, self.slot)), id, bytes, source);
+        let address = Address::of_replica(self.view, to, self.slot);
+        self.offer((to, address), id, bytes, (source, None));
         true
     }
 
@@ -127,17 +156,48 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn offer_reply(
         &mut self,
         group: &PendingGroup<H::Request>,
-        bytes: Vec<u8>,
+        (bytes, attempt): (Vec<u8>, AttemptOf<H>),
         done: &Message<'_>,
     ) {
         probe!(true, "a reply is sent in pieces");
         let (Sender { node, reply_to }, mut message) = (group.sender, Vec::new());
         done.pack(&mut message);
-        self.offer((node, reply_to), group.id, bytes.len(), Source::Reply { bytes, message });
+        let (len, source) = (bytes.len(), Source::Reply { bytes, message });
+        self.offer((node, reply_to), group.id, len, (source, Some(attempt)));
     }
 
-    fn offer(&mut self, (to, address): (NodeId, Address), id: u64, bytes: usize, source: Source) {
-        let (transfer, used_at) = (self.slots.rng.u64(..), self.now.at);
+    /// Keeps the first command of a group until its origin has fetched the staged reply `id`.
+    pub(super) fn await_fetch(
+        &mut self,
+        group: &PendingGroup<H::Request>,
+        id: u64,
+        attempt: AttemptOf<H>,
+    ) {
+        if let Some(count) = self.state.staged(id).map(|it| it.count().into()) {
+            let source = (Source::Staged { count }, Some(attempt));
+            self.start_upload(group.sender.node, group.id, id, source);
+        }
+    }
+
+    fn offer(
+        &mut self,
+        (to, address): (NodeId, Address),
+        id: u64,
+        bytes: usize,
+        source: (Source, Option<AttemptOf<H>>),
+    ) {
+        let transfer = self.slots.rng.u64(..);
+        self.start_upload(to, id, transfer, source);
+        self.send(address, id, &Message::Offer { transfer, bytes: bytes as u64 });
+    }
+
+    fn start_upload(
+        &mut self,
+        to: NodeId,
+        id: u64,
+        transfer: u64,
+        (source, attempt): (Source, Option<AttemptOf<H>>),
+    ) {
         self.work.uploads.retain(|it| it.to != to);
         self.work.uploads.push(Upload {
             to,
@@ -145,10 +205,11 @@ impl<H: Host> SlotDriver<'_, H> {
             id,
             next_index: 0,
             offset: 0,
-            used_at,
+            sent_id: self.node.coordinator.allocate_id(),
+            used_at: self.now.at,
             source,
+            _attempt: attempt,
         });
-        self.send(address, id, &Message::Offer { transfer, bytes: bytes as u64 });
     }
 
     pub(super) fn on_offer(&mut self, sender: Sender, id: u64, transfer: u64, bytes: u64) {
@@ -201,35 +262,72 @@ impl<H: Host> SlotDriver<'_, H> {
         let (to, transfer) =
             (Address::of_replica(self.view, window.from, self.slot), window.transfer);
         while window.requested < count.min(done_count.saturating_add(size)) {
-            self.send(to, 0, &Message::Pull { transfer, index: window.requested });
+            window.pull_id = self.node.coordinator.allocate_id();
+            self.send(to, window.pull_id.0, &Message::Pull { transfer, index: window.requested });
             window.requested += 1;
         }
     }
 
-    pub(super) fn on_pull(&mut self, sender: Sender, transfer: u64, index: u32) {
-        if let Some(bytes) = self.state.part(transfer, index) {
-            let piece = Message::Piece { transfer, index, bytes, message: &[] };
-            self.slots.outbox.push(sender.reply_to, self.instance(), 0, &piece);
+    pub(super) fn queue_pull(&mut self, pull: Pull) {
+        if self.work.pulls.len() < PARKED_COUNT_MAX {
+            self.work.pulls.push_back(pull);
+        }
+    }
+
+    /// Serves the queued requests for pieces, or leaves some to the next event loop iteration.
+    #[inline]
+    pub(super) fn serve_pulls(&mut self) {
+        while let Some(pull) = self.work.pulls.pop_front() {
+            if self.slots.sent_piece_bytes >= PIECES_PER_ITERATION * self.host.piece_bytes() {
+                probe!(true, "a piece waits for the next iteration");
+                self.work.pulls.push_front(pull);
+                return self.slots.deferred.push(self.instance());
+            }
+            self.slots.sent_piece_bytes += self.serve_pull(pull);
+        }
+    }
+
+    /// Returns the size of the piece.
+    fn serve_pull(&mut self, Pull { sender, id, transfer, index }: Pull) -> usize {
+        let at = self.work.uploads.iter().position(|it| it.transfer == transfer);
+        let at = at.filter(|at| self.work.uploads[*at].to == sender.node);
+        let mut upload = at.map(|at| self.work.uploads.swap_remove(at));
+        if let Some(Upload { sent_id, used_at, .. }) = &mut upload {
+            self.slots.answers.record(self.now.at, sender.node, *sent_id);
+            (*sent_id, *used_at) = (self.node.coordinator.allocate_id(), self.now.at);
+        }
+        let (instance, Slots { retired, outbox, .. }) = (self.instance(), &mut *self.slots);
+        let part = self.state.part(transfer, index);
+        if let Some(bytes) = part.or_else(|| retired.fetch(self.now.at, transfer, index)) {
+            let (len, piece) =
+                (bytes.len(), Message::Piece { transfer, index, bytes, message: &[] });
+            outbox.push(sender.reply_to, instance, id, &piece);
+            let has_more = |it: &Upload<_>| matches!(it.source, Source::Staged { count } if index.saturating_add(1) < count);
+            self.work.uploads.extend(upload.filter(has_more));
             self.use_parts();
             if self.work.round.as_ref().is_some_and(|it| matches!(it.phase, Phase::Accept(_))) {
                 self.on_progress(0);
             }
-            return;
+            return len;
         }
         let (mut bytes, mut message) = (Vec::new(), Vec::new());
-        let at = self.work.uploads.iter().position(|it| it.transfer == transfer);
-        let upload = at.map(|at| self.work.uploads.swap_remove(at));
         if let Some(mut upload) = upload.filter(|it| it.next_index == index) {
             self.read_piece(&mut upload, &mut bytes, &mut message);
-            (upload.next_index, upload.used_at) = (index.saturating_add(1), self.now.at);
+            upload.next_index = index.saturating_add(1);
             self.work.uploads.extend((message.is_empty() && !bytes.is_empty()).then_some(upload));
         }
         let piece = Message::Piece { transfer, index, bytes: &bytes, message: &message };
-        self.send(sender.reply_to, 0, &piece);
+        self.send(sender.reply_to, id, &piece);
+        bytes.len()
     }
 
     /// Packs the next piece, and the message if it is the last. Packs nothing if nobody waits for it.
-    fn read_piece(&mut self, upload: &mut Upload, out: &mut Vec<u8>, last: &mut Vec<u8>) {
+    fn read_piece(
+        &mut self,
+        upload: &mut Upload<AttemptOf<H>>,
+        out: &mut Vec<u8>,
+        last: &mut Vec<u8>,
+    ) {
         let (size, Upload { to, id, offset, next_index, source, .. }) =
             (self.host.piece_bytes(), upload);
         let (to, id, is_first) = (*to, *id, *next_index == 0);
@@ -249,7 +347,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 }
                 return;
             }
-            (_, None) => return,
+            (Source::Staged { .. }, _) | (_, None) => return,
             (Source::Packed, Some(request)) => append(out, request.packed()),
             (Source::Command { is_resp3, bytes, argument }, Some(request)) => {
                 let start = |argument: &[u8], out: &mut Vec<u8>| {
@@ -324,9 +422,15 @@ impl<H: Host> SlotDriver<'_, H> {
         let has_failed = |peer, silence: Duration| {
             lost == Some(peer) || silence.min(awake) >= self.node.config.request_timeout
         };
-        let work = &mut *self.work;
-        work.downloads.retain(|it| !has_failed(it.window.from, it.window.silence(now)));
-        work.uploads.retain(|it| !has_failed(it.to, now.saturating_since(it.used_at)));
+        let (work, answers) = (&mut *self.work, &self.slots.answers);
+        work.downloads
+            .retain_mut(|it| !has_failed(it.window.from, it.window.silence(now, answers)));
+        work.uploads.retain_mut(|it| {
+            it.used_at = it.used_at.max(answers.latest_before(it.to, it.sent_id));
+            // Other commands may be waiting for its memory.
+            self.view.reachable.contains(&it.to)
+                && !has_failed(it.to, now.saturating_since(it.used_at))
+        });
         if let Some(fetch) = &mut work.fetch {
             if work.disk.is_waiting() {
                 fetch.window.heard_at = now;
@@ -338,7 +442,7 @@ impl<H: Host> SlotDriver<'_, H> {
             } else {
                 coordinator.round_trip(from)
             };
-            if lost == Some(from) || fetch.window.silence(now).min(awake) > timeout {
+            if lost == Some(from) || fetch.window.silence(now, answers).min(awake) > timeout {
                 fetch.error = Some(Reason::Frozen);
             }
         }

@@ -11,6 +11,9 @@
 //!
 //! This is the banker's algorithm (Dijkstra, EWD 108) for customers with equal maximum claims.
 //!
+//! The batches that a replica has accepted cannot wait. They [occupy](Grant::occupy) the pool, and so
+//! slow down the requests that would add more.
+//!
 //! # Invariants
 //!
 //! - Memory is charged before it is used. A task that lacks memory is not resumed.
@@ -218,6 +221,25 @@ impl Grant {
         }
     }
 
+    /// Sets the part of the pool that this grant has to `bytes`, in whole units, even if that exceeds
+    /// the pool. It is for memory that is already in use, and that no request owns.
+    #[inline]
+    pub(crate) fn occupy(&mut self, bytes: usize, budget: &WorkBudget) {
+        let unit_bytes = budget.limits().get().working.allowance_bytes;
+        if !(self.pooled_bytes..self.pooled_bytes + unit_bytes).contains(&bytes) {
+            self.resize(bytes - bytes % unit_bytes, budget);
+        }
+    }
+
+    #[cold]
+    fn resize(&mut self, bytes: usize, budget: &WorkBudget) {
+        let memory = self.memory.get_or_insert_with(|| budget.working_memory().borrow().clone());
+        match std::mem::replace(&mut self.pooled_bytes, bytes) {
+            previous if previous > bytes => memory.release(previous - bytes, None),
+            previous => memory.ledger().pooled_bytes += bytes - previous,
+        }
+    }
+
     /// Charges for a copy of a record, which [`Grant::cover`] has accepted.
     pub(crate) fn add_copy(&mut self, bytes: usize) {
         self.charges.copies += bytes;
@@ -312,6 +334,16 @@ mod tests {
         drop((second, third, small));
         let memory = budget.working_memory().borrow();
         assert_eq!((memory.pooled_bytes(), memory.queue_len()), (0, 0));
+    }
+
+    #[test]
+    fn occupied_pool_leaves_only_the_overdraft() {
+        let budget = &budget();
+        let [mut batches, mut first, mut second] = <[Grant; 3]>::default();
+        batches.occupy(155, budget);
+        assert!(first.cover(20, Wait, budget) && !second.cover(20, Wait, budget));
+        batches.occupy(95, budget);
+        assert!(second.cover(20, Wait, budget) && !second.cover(21, Wait, budget));
     }
 
     #[test]

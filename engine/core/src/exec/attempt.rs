@@ -38,6 +38,8 @@ use crate::shard::{Key, Role, Shards, View};
 
 /// A step validates at least this many reads, however short the time slice is.
 const VALIDATED_COUNT_MIN: usize = 4;
+/// A leader holds the writes and replies of a batch this often, mostly in its messages.
+const BATCH_COPY_COUNT: usize = 4;
 
 /// Work that owns its arguments. It appends its reply, if any, to the buffer.
 pub(crate) type Detached = Box<dyn FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome>;
@@ -45,6 +47,13 @@ pub(crate) type Detached = Box<dyn FnOnce(&mut View, &mut Vec<u8>) -> PartOutcom
 /// Returns the cost of committing `count` records of `bytes` in total, in bytes or their equivalent.
 pub(crate) const fn batch_work(count: usize, bytes: usize) -> usize {
     256 * count + bytes
+}
+
+/// Returns true if a leader keeps the reply to a read until its origin fetches it. No round paces such
+/// replies, so they would otherwise fill the link.
+#[inline]
+pub(crate) fn is_long_read(view: &View, reply: &[u8], has_writes: bool) -> bool {
+    !has_writes && reply.len() > view.budget().limits().get().working.allowance_bytes
 }
 
 /// A command or a job on one shard.
@@ -61,12 +70,12 @@ pub(crate) trait Work {
 pub(crate) struct Attempt {
     suspended: Option<Box<Suspended>>,
     /// Never set together with `suspended`, because a task has a grant of its own.
-    inline_writes: Option<Box<InlineWrites>>,
+    inline_result: Option<Box<InlineResult>>,
 }
 
 /// The working memory for what an inline attempt adds to a leader's batch.
 #[derive(Default)]
-struct InlineWrites {
+struct InlineResult {
     grant: Grant,
     bytes: usize,
 }
@@ -122,29 +131,30 @@ impl Attempt {
         view.store().defer_large_loads();
         let has_missed_page = view.is_in_batch() && view.batch.has_missed_page;
         let needs_task = view.store().missing.needs_task || has_missed_page;
-        Self { suspended: needs_task.then(Box::default), inline_writes: None }
+        Self { suspended: needs_task.then(Box::default), inline_result: None }
     }
 
-    /// Charges for the writes of a command in a leader's batch, which stay in memory until that is
-    /// committed. Returns false if it must undo them and wait.
+    /// Charges for the writes and the reply of a command in a leader's batch, which stay in memory
+    /// until its round ends. Returns false if it must undo them and wait.
     #[inline]
-    pub(crate) fn charge_writes(&mut self, view: &mut View, bytes: usize) -> bool {
+    pub(crate) fn charge_result(&mut self, view: &mut View, bytes: usize) -> bool {
         let allowance_bytes = view.budget().limits().get().working.allowance_bytes;
+        let bytes = bytes.saturating_mul(BATCH_COPY_COUNT);
         if bytes <= allowance_bytes || self.suspended.is_some() {
-            self.inline_writes = None;
+            self.inline_result = None;
             return true;
         }
-        self.inline_writes.get_or_insert_default().bytes = bytes;
+        self.inline_result.get_or_insert_default().bytes = bytes;
         self.has_memory(view)
     }
 
-    /// Returns false, and makes the call wait, while the memory for its last writes is lacking.
+    /// Returns false, and makes the call wait, while the memory for its last result is lacking.
     #[inline]
     pub(crate) fn has_memory(&mut self, view: &mut View) -> bool {
-        let Some(writes) = &mut self.inline_writes else { return true };
-        let is_covered = writes.grant.cover(writes.bytes, OnShortage::Wait, view.budget());
+        let Some(result) = &mut self.inline_result else { return true };
+        let is_covered = result.grant.cover(result.bytes, OnShortage::Wait, view.budget());
         if is_covered {
-            writes.grant.stop_waiting();
+            result.grant.stop_waiting();
         } else {
             gridkv_cluster::probe!(true, "a batch waits for memory");
             // A later command might pause, and have the batch retried in every iteration.
@@ -244,7 +254,7 @@ impl slots::Attempt for Attempt {
     /// starts over.
     #[inline]
     fn release_resources(&mut self) {
-        self.inline_writes = None;
+        self.inline_result = None;
         let Some(suspended) = &mut self.suspended else { return };
         suspended.execution.take_if(|it| it.output.is_none());
         if let Some(execution) = &mut suspended.execution {
@@ -409,10 +419,16 @@ impl Execution {
             let bytes = writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
             self.pending_work = batch_work(writes.len(), bytes + reply.len());
             self.division = Division::new(view, writes).filter(|_| *part != PartOutcome::Failed);
-            let is_long = *part == PartOutcome::Reply && reply.len() > view.slice.piece_bytes();
+            let is_long = *part == PartOutcome::Reply
+                && (reply.len() > view.slice.piece_bytes()
+                    || is_long_read(view, reply, !writes.is_empty()));
             self.reply_id = (is_long && view.is_in_batch()).then(OnceCell::new);
             // A large commit starts in an iteration of its own, and a leader announces it first.
-            if self.division.is_some() || self.pending_work > view.slice.piece_work() {
+            // A long reply may have to be staged before the last step.
+            if self.division.is_some()
+                || self.reply_id.is_some()
+                || self.pending_work > view.slice.piece_work()
+            {
                 return Err(view.store().pause());
             }
         }

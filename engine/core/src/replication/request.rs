@@ -102,6 +102,13 @@ impl ReplicatedRequest {
         if let Self::Client { out, .. } = self { out.len() } else { 0 }
     }
 
+    /// Frees the reply of an execution that will be repeated.
+    pub(super) fn discard_reply(&mut self) {
+        if let Self::Client { out, .. } = self {
+            *out = Vec::new();
+        }
+    }
+
     /// Returns false if the request is known to read its key before it writes.
     pub(super) fn may_be_blind(&self) -> bool {
         match self {

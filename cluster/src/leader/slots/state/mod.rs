@@ -1,6 +1,8 @@
 //! The state of a core's slots. A slot that has never had a leader takes one pointer, and the
 //! buffers for requests in flight are shared among the active slots.
 
+mod answers;
+mod retired;
 mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,11 +12,13 @@ use fastrand::Rng;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+pub(super) use self::answers::Answers;
+use self::retired::RetiredParts;
 use self::table::Table;
 use super::outbox::{Address, Outbox, Sender};
 use super::parts::{LooseParts, PartsFetch};
 use super::sharing::{CoreSharing, Sharing};
-use super::transfer::{Download, Upload};
+use super::transfer::{Download, Pull, Upload};
 use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
 use crate::leader::changes::ChangesWriter;
@@ -26,7 +30,9 @@ use crate::wire::message::Leadership;
 use crate::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 
 /// Further messages for a slot that waits for the disk are dropped, as if they were lost.
-const PARKED_COUNT_MAX: usize = 256;
+pub(super) const PARKED_COUNT_MAX: usize = 256;
+/// One large batch is limited by the budget of its request, and must not hold up those of other slots.
+const COUNTED_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Larger buffers and queues are freed instead of reused.
 pub(super) const SPARE_BYTES_MAX: usize = 256 << 10;
 const SPARE_LEN_MAX: usize = 64;
@@ -68,6 +74,12 @@ pub struct Slots<R: Request> {
     pub(super) witnessed: FxHashMap<Token, Version>,
     /// The cut of this node's latest snapshot (G3).
     pub snapshot_cut: Timestamp,
+    pub(super) answers: Answers,
+    pub(super) retired: RetiredParts,
+    /// The sum of [`SlotRequests::backlog_bytes`], without the slot that is handling an event.
+    pub(super) backlog_bytes: usize,
+    /// The size of the pieces that have been sent in this event loop iteration.
+    pub(super) sent_piece_bytes: usize,
     pub(super) scratch: Option<Box<Scratch>>,
     pub(super) sharing: CoreSharing,
 }
@@ -183,6 +195,13 @@ impl<R: Request> SlotState<R> {
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.head.buffer_bytes() + self.leader.as_deref().map_or(0, size_of_val)
     }
+
+    /// Returns the size of the records of its open batch and of its staged parts, in bytes.
+    #[inline]
+    pub(super) fn batch_bytes(&self) -> usize {
+        let staged_bytes = self.loose.as_deref().map_or(0, LooseParts::bytes);
+        (self.head.record_bytes() + staged_bytes).min(COUNTED_BATCH_BYTES_MAX)
+    }
 }
 
 /// This node's term, as a candidate or as the leader.
@@ -230,8 +249,9 @@ pub(super) struct SlotRequests<R: Request> {
     pub(super) is_deferred: bool,
     pub(super) disk: DiskWait,
     pub(super) fetch: Option<Box<PartsFetch>>,
+    pub(super) pulls: VecDeque<Pull>,
     pub(super) downloads: Vec<Download>,
-    pub(super) uploads: Vec<Upload>,
+    pub(super) uploads: Vec<Upload<R::Attempt>>,
 }
 
 impl<R: Request> Default for SlotRequests<R> {
@@ -252,6 +272,7 @@ impl<R: Request> Default for SlotRequests<R> {
             is_deferred: false,
             disk: DiskWait::default(),
             fetch: None,
+            pulls: VecDeque::new(),
             downloads: Vec::new(),
             uploads: Vec::new(),
         }
@@ -335,7 +356,9 @@ pub(super) struct Origin<R> {
     pub(super) timeout_count: u32,
     /// When a command last completed, or its leader reported progress. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
-
+    /// Requests below this ID were ahead when the first group was sent, or its leader last reported (F5).
+    /// A retry does not change it, so that one which keeps failing times out.
+    pub(super) queued_behind: Option<OpId>,
     /// Since when a batch has been needed even without commands, and the writes that wait for it.
     pub(super) sync_requested_at: Option<Instant>,
     pub(super) plain_writes: Vec<OpId>,
@@ -351,6 +374,7 @@ impl<R> Default for Origin<R> {
             retry_at: Instant::ZERO,
             timeout_count: 0,
             progress_at: Instant::ZERO,
+            queued_behind: None,
             sync_requested_at: None,
             plain_writes: Vec::new(),
         }
@@ -372,14 +396,19 @@ pub(super) struct SentGroup {
     pub(super) target: Option<NodeId>,
     pub(super) was_responsive: bool,
     pub(super) sent_at: Instant,
+    /// When a leader last reported progress.
+    pub(super) reported_at: Option<Instant>,
 }
 
 /// A slot's wait for its store.
 #[derive(Default)]
 pub(super) struct DiskWait {
+    /// Orders it among the requests of the core.
+    pub(super) id: OpId,
     pub(super) pending_count: usize,
     pub(super) has_failed: bool,
     pub(super) parked: VecDeque<(Sender, u64, Vec<u8>)>,
+    pub(super) parked_bytes: usize,
 }
 
 impl DiskWait {
@@ -391,6 +420,7 @@ impl DiskWait {
         if self.parked.len() < PARKED_COUNT_MAX {
             let mut bytes = Vec::new();
             message.pack(&mut bytes);
+            self.parked_bytes += bytes.len();
             self.parked.push_back((sender, id, bytes));
         }
     }
@@ -410,6 +440,7 @@ impl<R: Request> SlotRequests<R> {
             && self.round.is_none()
             && self.reservation.is_none()
             && !self.is_waiting()
+            && self.pulls.is_empty()
             && self.downloads.is_empty()
             && self.uploads.is_empty()
     }
@@ -428,6 +459,12 @@ impl<R: Request> SlotRequests<R> {
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
         self.disk.is_waiting() || self.is_fetching()
+    }
+
+    /// Returns the size of the messages and parts that have been received or requested, and not stored.
+    #[inline]
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.disk.parked_bytes + self.fetch.as_ref().map_or(0, |it| it.window.bytes())
     }
 
     /// Returns the group of the command that the leader runs next.
@@ -458,7 +495,7 @@ impl<R: Request> SlotRequests<R> {
     #[inline]
     pub(super) fn reset(&mut self) {
         (self.needs_tombstones, self.has_lost_election) = (false, false);
-        self.origin.progress_at = Instant::ZERO;
+        (self.origin.progress_at, self.origin.queued_behind) = (Instant::ZERO, None);
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();
@@ -496,6 +533,10 @@ impl<R: Request> Slots<R> {
             renewals: VecDeque::new(),
             witnessed: FxHashMap::default(),
             snapshot_cut: Timestamp::ZERO,
+            answers: Answers::default(),
+            retired: RetiredParts::default(),
+            backlog_bytes: 0,
+            sent_piece_bytes: 0,
             scratch: None,
         }
     }
@@ -549,6 +590,14 @@ impl<R: Request> Slots<R> {
     /// number of slots that have been used, even if these no longer have keys.
     pub fn memory_bytes(&self) -> usize {
         self.table.memory_bytes()
+    }
+
+    /// Returns the size of the batches that this core has accepted as a leader or replica and not yet
+    /// applied, in bytes and in constant time. They can outlast the requests that have caused them.
+    /// A slot counts with at most 4 MiB.
+    #[inline]
+    pub fn batch_bytes(&self) -> usize {
+        self.table.states_usage().batch_bytes
     }
 
     /// Returns when [`Slots::poll_due`] has work next.

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A state changes only through [`Table::entry`], whose borrow ends before the next call. So only
-//!   the entry that was returned last can differ from what `other_bytes` has counted.
+//!   the entry that was returned last can differ from what `others` has counted.
 
 use super::{Request, SlotState};
 use crate::Slot;
@@ -12,18 +12,27 @@ use crate::model::token::SLOT_COUNT;
 
 type Entry<R> = Option<Box<SlotState<R>>>;
 
+/// The memory of some states, in bytes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Usage {
+    /// See [`SlotState::memory_bytes`].
+    pub(super) state_bytes: usize,
+    /// See [`SlotState::batch_bytes`].
+    pub(super) batch_bytes: usize,
+}
+
 pub(in crate::leader::slots) struct Table<R: Request> {
     /// Indexed by [`position`]. Empty until a slot is first used.
     entries: Vec<Entry<R>>,
     /// The position of the entry that was returned last.
     last: usize,
-    /// The memory of all other states, in bytes.
-    other_bytes: usize,
+    /// The memory of all other states.
+    others: Usage,
 }
 
 impl<R: Request> Table<R> {
-    pub(super) const fn new() -> Self {
-        Self { entries: Vec::new(), last: 0, other_bytes: 0 }
+    pub(super) fn new() -> Self {
+        Self { entries: Vec::new(), last: 0, others: Usage::default() }
     }
 
     #[inline]
@@ -38,8 +47,9 @@ impl<R: Request> Table<R> {
         }
         let position = position(instance);
         if position != self.last {
-            self.other_bytes += self.bytes_at(self.last);
-            self.other_bytes -= self.bytes_at(position);
+            let (all, next) = (self.states_usage(), self.usage_at(position));
+            self.others.state_bytes = all.state_bytes - next.state_bytes;
+            self.others.batch_bytes = all.batch_bytes - next.batch_bytes;
             self.last = position;
         }
         &mut self.entries[position]
@@ -53,12 +63,26 @@ impl<R: Request> Table<R> {
 
     /// Returns the memory of the table and its states in bytes, in constant time.
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of_val(&self.entries[..]) + self.other_bytes + self.bytes_at(self.last)
+        size_of_val(&self.entries[..]) + self.states_usage().state_bytes
+    }
+
+    /// Returns the memory of all states, in constant time.
+    #[inline]
+    pub(super) fn states_usage(&self) -> Usage {
+        let last = self.usage_at(self.last);
+        Usage {
+            state_bytes: self.others.state_bytes + last.state_bytes,
+            batch_bytes: self.others.batch_bytes + last.batch_bytes,
+        }
     }
 
     #[inline]
-    fn bytes_at(&self, position: usize) -> usize {
-        self.entries.get(position).and_then(Option::as_deref).map_or(0, SlotState::memory_bytes)
+    fn usage_at(&self, position: usize) -> Usage {
+        let state = self.entries.get(position).and_then(Option::as_deref);
+        state.map_or_else(Usage::default, |it| Usage {
+            state_bytes: it.memory_bytes(),
+            batch_bytes: it.batch_bytes(),
+        })
     }
 }
 

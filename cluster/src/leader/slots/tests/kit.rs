@@ -156,6 +156,8 @@ impl Trio {
         let ids: BTreeMap<_, _> =
             self.members.iter().enumerate().map(|(at, it)| (it.id, at)).collect();
         let mut due = Vec::new();
+        let Member { slots, coordinator, .. } = &mut self.members[from];
+        slots.start_iteration(self.now, coordinator);
         while let Some(event) = self.members[from].slots.poll_due(self.now.at, true, &mut due) {
             due.iter().for_each(|it| _ = self.handle_in(from, *it, event));
         }

@@ -3,6 +3,7 @@
 
 mod kit;
 mod large;
+mod queues;
 mod replica;
 mod shared;
 

@@ -177,6 +177,7 @@ impl Replication {
             self.slots.outbox.recycle(bytes);
         } else {
             self.slots.end_events();
+            self.hosts.batches.occupy(self.slots.batch_bytes(), shards.budget());
             return false;
         }
         true
@@ -253,9 +254,11 @@ impl Replication {
                 {
                     self.sample_voter(now, sender.node, id);
                 }
-                if !matches!(message, Message::Accepted)
-                    || !self.coordinator.absorb_vote(sender.node, id)
+                if matches!(message, Message::Accepted)
+                    && self.coordinator.absorb_vote(sender.node, id)
                 {
+                    self.slots.on_absorbed_vote(now.at, sender.node, id);
+                } else {
                     entries.push((slot, id, message));
                 }
             }

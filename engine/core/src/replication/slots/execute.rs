@@ -14,7 +14,7 @@ use crate::commands::table::resolve;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::exec::arguments::Arguments;
-use crate::exec::attempt::{Attempt, Detached, Work, batch_work};
+use crate::exec::attempt::{Attempt, Detached, Work, batch_work, is_long_read};
 use crate::exec::requests::KeyRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
@@ -25,14 +25,14 @@ use crate::shard::view::task_reads::Usage;
 use crate::shard::{Shards, View};
 
 impl SlotHost<'_> {
-    /// Runs a command, which returns true if it has failed, and keeps or undoes its writes. Returns
-    /// the version that it has read or written.
+    /// Runs a command, and keeps or undoes its writes. Returns the version that it has read or
+    /// written. The command returns whether it has failed, and the length of its reply.
     #[inline]
     fn run_command(
         &mut self,
         step: Step,
         attempt: &mut Attempt,
-        command: impl FnOnce(&mut Shards, &mut Attempt) -> bool,
+        command: impl FnOnce(&mut Shards, &mut Attempt) -> (bool, usize),
     ) -> (Ran, Result<Version>) {
         let view = self.view();
         view.budget().add(WorkBudget::REQUEST);
@@ -44,14 +44,15 @@ impl SlotHost<'_> {
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
         let attempt = if step.is_first { attempt } else { &mut Attempt::default() };
         let earlier_bytes = view.write_set_bytes();
-        let has_failed = attempt.has_memory(view) && command(self.shards, attempt);
+        let (has_failed, reply_bytes) =
+            if attempt.has_memory(view) { command(self.shards, attempt) } else { (false, 0) };
 
         let view = self.shards.by_token(self.slot.first());
         let written_bytes = view.write_set_bytes().saturating_sub(earlier_bytes);
         let must_wait = step.is_lookahead
             || view.batch.has_missed
             || view.store().must_retry()
-            || !attempt.charge_writes(view, written_bytes);
+            || !attempt.charge_result(view, written_bytes + reply_bytes);
         let checked = view.take_write_set_error();
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         view.end_savepoint(savepoint, keeps_writes);
@@ -61,6 +62,7 @@ impl SlotHost<'_> {
         if must_wait {
             return (Ran::Waiting, Ok(Version::ZERO));
         }
+        self.reply_bytes += reply_bytes;
         self.lookups.hit_count += view.batch.hit_count;
         self.lookups.miss_count += view.batch.miss_count;
         let ran = if view.batch.has_written { Ran::Wrote } else { Ran::Read };
@@ -71,16 +73,20 @@ impl SlotHost<'_> {
         let SlotRequest { request, attempt, local_result, conditional, remote, .. } = request;
         conditional.clear();
         *remote = None;
-        let (ran, result) =
-            self.run_command(step, attempt, |shards, it| request.run_in_batch(shards, it));
-        self.reply_bytes += request.reply_len();
+        let (ran, result) = self.run_command(step, attempt, |shards, it| {
+            (request.run_in_batch(shards, it), request.reply_len())
+        });
+        if ran == Ran::Waiting {
+            request.discard_reply();
+        }
         *local_result = (ran != Ran::Waiting).then(|| result.map_err(Box::new));
         ran
     }
 
     pub(super) fn resume_remote(&mut self, attempt: &mut Attempt, step: Step) -> bool {
         let token = self.slot.first();
-        self.run_command(step, attempt, |shards, it| it.resume(shards, token)).0 == Ran::Waiting
+        self.run_command(step, attempt, |shards, it| (it.resume(shards, token), 0)).0
+            == Ran::Waiting
     }
 
     pub(super) fn execute_remote<'a, 'r>(
@@ -100,16 +106,16 @@ impl SlotHost<'_> {
                     Conditional { token, reads, writes, buffer }.run(shards, attempt, reply)
                 }
             };
-            if reply.len() > STEP_WORK
+            let view = shards.by_token(token);
+            if (reply.len() > STEP_WORK || is_long_read(view, reply, view.batch.has_written))
                 && !attempt.is_suspended()
                 && matches!(outcome, Ok(CommandOutcome::Reply(_)))
             {
                 // Only the reply of a task is sent in pieces.
-                let view = shards.by_token(token);
                 view.suspend();
                 (*attempt, *reply) = (Attempt::after_wait(view), Vec::new());
             }
-            matches!(outcome, Err(_) | Ok(CommandOutcome::Failed(_)))
+            (matches!(outcome, Err(_) | Ok(CommandOutcome::Failed(_))), reply.len())
         });
         let result = version.and_then(|version| Ok((version, outcome?)));
         let (version, outcome) = result.unwrap_or_else(|error| {
@@ -118,7 +124,6 @@ impl SlotHost<'_> {
             }
             (Version::ZERO, CommandOutcome::Failed(&[]))
         });
-        self.reply_bytes += reply.len();
         // The commands have left the bytes of their outcome in `reply`.
         let outcome = match outcome {
             CommandOutcome::Reply(_) | CommandOutcome::LongReply { .. } => {

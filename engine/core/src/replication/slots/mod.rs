@@ -19,6 +19,7 @@ use gridkv_cluster::{Instant, Slot, Version};
 
 use super::client_order::Path;
 use super::request::ReplicatedRequest;
+use crate::account::working_memory::Grant;
 use crate::error::Error;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::Access;
@@ -114,6 +115,8 @@ pub(super) struct HostState {
     pub(super) forwarded_count: u64,
     /// The work done by commands in this iteration, in the units of the work budget.
     pub(super) spent: usize,
+    /// The working memory of the batches that the slots hold.
+    batches: Grant,
     /// The slot that waits for each ticket.
     waits: BTreeMap<Wait, Instance>,
     /// Ready tickets, which keep the loaded records in memory while their slot waits for others.
