@@ -51,8 +51,16 @@ impl Dependencies {
     }
 
     /// Separates the records of the next command in a leader's batch from those of the earlier ones.
-    pub(crate) const fn start_command(&mut self) {
+    /// Returns true if one of those has paused.
+    pub(crate) const fn start_command(&mut self) -> bool {
         self.earlier_count = self.records.len();
+        self.is_paused
+    }
+
+    /// Undoes the pause of a command that has run only to request its records. It would release those
+    /// that the first command has loaded, which might then never have them all.
+    pub(crate) const fn end_lookahead(&mut self, was_paused: bool) {
+        self.is_paused = was_paused;
     }
 
     pub(super) const fn need_pause(&mut self) -> Error {

@@ -38,7 +38,7 @@ impl SlotHost<'_> {
         view.budget().add(WorkBudget::REQUEST);
         view.batch.confine(step.slot);
         view.batch.start_command(step.version);
-        view.store().missing.start_command();
+        let was_paused = view.store().missing.start_command();
         view.batch.is_lookahead = step.is_lookahead;
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
@@ -58,7 +58,9 @@ impl SlotHost<'_> {
         view.end_savepoint(savepoint, keeps_writes);
         view.batch.has_written &= keeps_writes;
         view.batch.has_parts &= keeps_writes;
-        view.batch.is_lookahead = false;
+        if std::mem::take(&mut view.batch.is_lookahead) {
+            view.store().missing.end_lookahead(was_paused);
+        }
         if must_wait {
             return (Ran::Waiting, Ok(Version::ZERO));
         }
