@@ -12,8 +12,10 @@ use crate::model::{Timestamp, Version};
 
 /// An idle head keeps a buffer of up to this many bytes.
 const IDLE_BYTES_MAX: usize = 256;
-/// A committed head keeps a buffer of up to this many bytes for the next batch.
-const COMMITTED_BYTES_MAX: usize = 4 << 10;
+/// A committed head keeps a buffer for the next batch, of up to this size for each of its records and in
+/// total.
+const KEPT_BYTES_PER_RECORD: usize = 4 << 10;
+const KEPT_BYTES_MAX: usize = 64 << 10;
 /// A batch with more records gets a sorted index.
 const SCANNED_COUNT_MAX: usize = 64;
 
@@ -169,7 +171,8 @@ impl Head {
         self.is_open = false;
         self.unsettled_since = None;
         self.bytes.truncate(self.records_start);
-        if self.bytes.capacity() > COMMITTED_BYTES_MAX {
+        let kept_bytes = (self.index.len().max(1) * KEPT_BYTES_PER_RECORD).min(KEPT_BYTES_MAX);
+        if self.bytes.capacity() > kept_bytes {
             self.bytes.shrink_to_fit();
         }
         self.index.clear();

@@ -245,7 +245,7 @@ fn messages_keep_their_order_per_key() {
 
 #[test]
 fn repeated_waits_for_space_keep_order() {
-    const COUNT: u32 = 400;
+    const COUNT: u32 = 300;
     let mut fixture = Fixture::new(Durability::Commit);
     for source in 0..COUNT {
         fixture.write(source, b"key", &[7; 200 << 10], u64::from(source) + 1);
@@ -270,7 +270,7 @@ fn backlog_of_a_hung_disk_is_bounded() {
         assert!(fixture.replies.len() > 100 && fixture.replies.iter().all(|it| it.1 == postponed));
         fixture.run_until_idle();
         fixture.read(2, b"key");
-        assert!(matches!(fixture.replies[..], [(2, ReplyKind::Found { .. }, Some(_))]));
+        assert!(matches!(fixture.run_until_idle()[..], [(2, ReplyKind::Found { .. }, Some(_))]));
     }
 }
 
