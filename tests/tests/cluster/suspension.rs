@@ -2,9 +2,8 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
-use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::long_requests;
-use gridkv_tests::process::peak_resident_bytes;
 
 fn start() -> Cluster {
     Cluster::start_ready(
@@ -47,25 +46,6 @@ fn script_is_killed_through_any_member() {
     let mut clients = in_database(&mut cluster);
     for mut other in cluster.connect_all() {
         long_requests::kill_script(&mut clients[0], &mut other);
-    }
-}
-
-/// The values have 400 MB, and each member leads a third of them.
-#[test]
-#[ignore = "slow"]
-fn requests_on_large_values_share_their_memory() {
-    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--request-memory 64MiB"));
-    let mut client = cluster.members[0].connect_at("all");
-    for number in 0..long_requests::BURST_CLIENT_COUNT {
-        client.cmd(&format!("SETRANGE key{number} 3999999 v"));
-    }
-    let peak = |member: &mut Member| peak_resident_bytes(member.program().id()).unwrap() >> 20;
-    let before: Vec<_> = cluster.members.iter_mut().map(peak).collect();
-    let server = cluster.members[0].program();
-    long_requests::burst(server, &["APPEND key$ v"], &Value::Integer(4_000_001));
-    for (member, before) in cluster.members.iter_mut().zip(before) {
-        let growth = peak(member).saturating_sub(before);
-        assert!(growth < 150, "{growth} MiB");
     }
 }
 

@@ -11,7 +11,7 @@
 //!
 //! This is the banker's algorithm (Dijkstra, EWD 108) for customers with equal maximum claims.
 //!
-//! The batches that a replica has accepted cannot wait. They [occupy](Grant::occupy) the pool, and so
+//! The batches that a replica has accepted cannot wait. They *occupy* the pool, and so
 //! slow down the requests that would add more.
 //!
 //! # Invariants

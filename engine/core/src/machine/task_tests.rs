@@ -113,7 +113,11 @@ fn stepped_transaction_is_atomic_across_a_crash() {
 
 #[test]
 fn tasks_wait_while_others_hold_much_memory() {
-    for source in ["redis.call('setrange',KEYS[1],500000,'v')", "local\ts=string.rep('v',500000)"] {
+    for source in [
+        "redis.call('setrange',KEYS[1],500000,'v')",
+        "local\ts=string.rep('v',500000)",
+        "local\ts='v';for\ti=1,19\tdo\ts=s..s\tend;",
+    ] {
         let mut pair = Pair::new(None);
         let working = WorkingLimits { allowance_bytes: 20_000, pool_bytes: 0 };
         pair.cores[0].budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });

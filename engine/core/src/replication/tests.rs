@@ -14,6 +14,8 @@ use gridkv_cluster::{Mutation, TokenKey, leader};
 use gridkv_storage::{MemoryStorage, Options, Tombstones};
 
 use super::*;
+use crate::account::RequestLimits;
+use crate::account::working_memory::WorkingLimits;
 use crate::clock::ManualClock;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
@@ -267,6 +269,20 @@ fn reads_of_large_values_are_not_refused() {
     trio.run(Level::Quorum, &["STRLEN k"; 40]);
     (0..40).for_each(|_| trio.advance(1));
     assert_eq!(trio.replies, ":1000000\r\n".repeat(40));
+}
+
+#[test]
+fn batches_of_large_values_wait_for_memory() {
+    let mut trio = Trio::new();
+    let working = WorkingLimits { allowance_bytes: 100_000, pool_bytes: 0 };
+    for core in &trio.cores {
+        core.budget().limits().update(|limits| RequestLimits { working, ..limits });
+    }
+    let lines: Vec<_> = (0..7).map(|it| format!("SETRANGE key{it} 49999 v")).collect();
+    trio.run(Level::Quorum, &lines);
+    (0..200).for_each(|_| trio.advance(1));
+    assert_eq!(trio.replies, ":50000\r\n".repeat(7));
+    assert!(gridkv_cluster::probe::take().contains_key("a batch waits for memory"));
 }
 
 #[test]
