@@ -50,7 +50,7 @@ jobs:
             run: for _ in $(seq 24); do as-root cargo xtask soak --minutes 5 --fault-every 8s; done
           - name: histories
             tier: full
-            run: as-root cargo xtask histories
+            run: for nodes in 3 5; do as-root cargo xtask histories --nodes "$nodes"; done
           - name: black box
             tier: nightly
             run: |

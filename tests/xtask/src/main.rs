@@ -53,7 +53,8 @@ cargo test --workspace --config .cargo/full.toml --no-run
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 cp Cargo.lock tests/histories/
 export TESTED_SERVER=${TESTED_SERVER:-$target/debug/gridkv-tested}
-cargo run --manifest-path tests/histories/Cargo.toml --target-dir "$target" -- "$@"
+"$target/debug/record_history" "$@" >"$target/history.txt"
+cargo run --manifest-path tests/histories/Cargo.toml --target-dir "$target" <"$target/history.txt"
 "#;
 
 const BENCH: &str = r#"
@@ -79,7 +80,7 @@ const TASKS: [(&str, &str, &str); 10] = [
     ("mutants", "checks that the tests catch each mutant: [NAME..]", r#"tests/mutants.sh "$@""#),
     ("miri", "checks concurrent reads of the table; requires nightly with Miri", MIRI),
     ("soak", "runs real nodes under load and faults; see --help", SOAK),
-    ("histories", "checks the histories of real clusters with Porcupine; requires root", HISTORIES),
+    ("histories", "checks a real cluster with Porcupine, as root: [--nodes N]", HISTORIES),
     ("bench", "runs gridkv-bench on a build with line tables; see --help", BENCH),
 ];
 
