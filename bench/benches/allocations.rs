@@ -2,7 +2,7 @@
 //! are process-wide, so they include a backend's background threads and the growth of its caches.
 //!
 //! ```text
-//! cargo bench -p gridkv-benches --bench allocations -- DIR      # a directory on a disk
+//! cargo bench -p gridkv-benches --bench allocations -- [DIR]    # a directory on a disk
 //! ```
 //!
 //! The workload runs on the engine's single core, with 100,000 keys of 16 B and values of 100 B.
@@ -18,24 +18,22 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-const KEY_COUNT: usize = 100_000;
+/// `cargo test` only checks that the benchmark runs.
+const KEY_COUNT: usize = if cfg!(debug_assertions) { 2_000 } else { 100_000 };
 /// Operations per `run_on` call.
 const BATCH_SIZE: usize = 500;
 
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Failure> {
-    let Some(directory) = std::env::args().skip(1).find(|argument| !argument.starts_with('-'))
-    else {
-        println!("allocations: skipped because no directory was given");
-        return Ok(());
-    };
+    let parent = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let directory = tempfile::tempdir_in(parent.as_deref().unwrap_or(env!("CARGO_TARGET_TMPDIR")))?;
     println!(
         "| backend | set, new key | set, again | get | get, no such key | `enqueue_set` from a thread |"
     );
     println!("| --- | ---: | ---: | ---: | ---: | ---: |");
     for backend in ["memory", "cache", "file", "lsm"] {
-        let data = std::path::Path::new(&directory).join(format!("allocations-{backend}"));
+        let data = directory.path().join(backend);
         let engine = Engine::builder()
             .cores(1)
             .storage(backend)

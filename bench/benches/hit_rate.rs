@@ -21,9 +21,10 @@ use gridkv::storage::{Eviction, Lookup, Options, Storage};
 use redis::RedisResult;
 
 const KEY_COUNT: usize = 1_000_000;
-const REQUEST_COUNT: usize = 3_000_000;
+/// `cargo test` only checks that the benchmark runs.
+const REQUEST_COUNT: usize = if cfg!(debug_assertions) { 30_000 } else { 3_000_000 };
 /// Number of initial requests that are excluded from the hit rate.
-const WARM_UP: usize = 1_000_000;
+const WARM_UP: usize = REQUEST_COUNT / 3;
 /// Cache size in bytes. About one key in ten fits.
 const CACHE_BYTES: u64 = 16 << 20;
 const VALUE: [u8; 64] = [7; 64];
