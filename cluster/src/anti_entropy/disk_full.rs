@@ -57,7 +57,9 @@ impl AntiEntropy {
         let token = view.placement.token(record.key);
         let range = TokenRange { first: token, last: token };
         let mut has_record = false;
-        versions.scan_versions(range, 1, &mut |_, _| has_record = true);
+        if versions.scan_versions(range, 1, &mut |_, _| has_record = true).is_err() {
+            return false;
+        }
         if !has_record {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);

@@ -1,5 +1,5 @@
 //! Anti-entropy: synchronizes the replicas on one core with their peers after an outage, after data
-//! loss, to backfill a migrating slot, and periodically.
+//! loss, after they have dropped writes, to backfill a migrating slot, and periodically.
 //!
 //! ```text
 //!   this core                                        peer core
@@ -32,6 +32,7 @@
 //! began, and compares digests afterwards.
 
 mod disk_full;
+mod dropped_writes;
 mod horizon;
 mod pass;
 mod repair;
@@ -47,6 +48,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use self::dropped_writes::DroppedWrites;
 pub use self::pass::compare;
 use self::pass::{Pass, PassProgress};
 use self::repair::Repair;
@@ -55,7 +57,7 @@ pub use self::rounds::GarbageStats;
 use self::rounds::Round;
 use self::section::{MergeState, Peer, Section, build_sections};
 pub use self::stats::{PeerProgress, Stats};
-pub use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
+pub use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::mutation::{Archive, Mutation};
 use crate::model::time::{Instant, Now};
 use crate::model::token::{ShardRange, Token};
@@ -102,12 +104,16 @@ pub trait Versions {
     /// Visits the tokens and versions in `range` in token order. Stops after about `budget` entries
     /// or at the end of the first token's shard, and returns the token at which to resume in that
     /// shard.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store's disk does not respond.
     fn scan_versions(
         &self,
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token>;
+    ) -> Result<Option<Token>, Stalled>;
 
     /// Returns true if corruption was found in the stores, at startup or later, so that records may
     /// be missing.
@@ -116,6 +122,12 @@ pub trait Versions {
     /// Returns true if a store's disk is full. Needed only on the requesting side.
     fn is_disk_full(&self) -> bool {
         false
+    }
+
+    /// Returns true if a store rejects writes for lack of memory, disk space or speed. Needed only on
+    /// the requesting side.
+    fn is_saturated(&self) -> bool {
+        self.is_disk_full()
     }
 
     /// Returns how much tombstone garbage collection would free. Needed only on the requesting
@@ -127,13 +139,13 @@ pub trait Versions {
 
 /// Returns the version of the only record or tombstone with this token, or `None` unless exactly
 /// one exists.
-fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
+fn only_version(versions: &impl Versions, token: Token) -> Result<Option<Version>, Stalled> {
     let (mut last, mut count) = (None, 0);
     versions.scan_versions(TokenRange { first: token, last: token }, 1, &mut |_, version| {
         last = Some(version);
         count += 1;
-    });
-    if count == 1 { last } else { None }
+    })?;
+    Ok(last.filter(|_| count == 1))
 }
 
 /// An action for the driver.
@@ -205,6 +217,7 @@ pub struct AntiEntropy {
     /// Rate limit: no request is sent before this time.
     throttled_until: Instant,
     round: Round,
+    dropped: DroppedWrites,
     /// While set, a comparison is due if its last successful run started before this time.
     required_since: Option<Instant>,
     /// The most recent operator-requested repairs, newest first.
@@ -231,6 +244,7 @@ impl AntiEntropy {
             report_at: None,
             throttled_until: Instant::ZERO,
             round: Round::default(),
+            dropped: DroppedWrites::default(),
             required_since: None,
             repairs: VecDeque::new(),
             rng: Rng::with_seed(seed),
@@ -271,7 +285,10 @@ impl AntiEntropy {
             Some(pass) => Some(pass.deadline.min(self.throttled_until)),
             None => self.next_pass_at.map(|at| at.max(self.throttled_until)),
         };
-        [pass_at, self.report_at, self.round.check_at].into_iter().flatten().min()
+        [pass_at, self.report_at, self.round.check_at, self.dropped.due_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Handles a change of the topology or of the set of reachable members.
@@ -385,12 +402,12 @@ impl AntiEntropy {
         let merge_count = pass.on_reply(now.at, versions, is_complete, &response);
         let ComparisonReply::Records(records) = response else { return };
         if is_complete {
-            let is_deleted = |(token, version): &(Token, Version)| {
-                *version <= trusted_through && only_version(versions, *token) == Some(*version)
-            };
-            for (token, version) in records.deleted().filter(is_deleted) {
-                probe!(true, "deletions that were forgotten, and lost");
-                self.outputs.push_back(AntiEntropyOutput::Purge(token, version));
+            for (token, version) in records.deleted().filter(|it| it.1 <= trusted_through) {
+                let Ok(stored) = only_version(versions, token) else { return pass.fail() };
+                if stored == Some(version) {
+                    probe!(true, "deletions that were forgotten, and lost");
+                    self.outputs.push_back(AntiEntropyOutput::Purge(token, version));
+                }
             }
         }
         if merge_count == 0 {
@@ -462,6 +479,10 @@ impl AntiEntropy {
         };
         if let ReplyKind::Refused { reason, .. } = reply.kind {
             pass.refusal = Some(reason);
+            if reason == Reason::Frozen {
+                // The records of any other section would be fetched in vain too.
+                self.throttled_until = self.throttled_until.max(now.at + RETRY_DELAY);
+            }
         }
         pass.on_merged(now.at, is_merged);
     }
@@ -477,6 +498,7 @@ impl AntiEntropy {
 
     /// Starts comparisons that are due and sends the next request.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
+        self.fetch_dropped_writes(now.at, versions);
         loop {
             let next_at = self.next_pass_at.map(|at| at.max(self.throttled_until));
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
@@ -547,9 +569,9 @@ impl AntiEntropy {
 
     fn send_request(&mut self, now: Instant, versions: &impl Versions) {
         let pass = self.pass.as_mut().expect("a pass is in progress");
-        let query = pass.next_request(now, versions);
-        self.stats.requests += 1;
         self.request_id += 1;
+        let Ok(query) = pass.next_request(now, versions) else { return pass.fail() };
+        self.stats.requests += 1;
         let kind =
             if pass.is_fetching_heads { PeerRequestKind::Heads } else { PeerRequestKind::Compare };
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {

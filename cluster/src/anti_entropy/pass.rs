@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::Versions;
 use super::section::{Peer, Section};
-use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
+use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::time::Instant;
 use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
@@ -141,7 +141,7 @@ impl Pass {
         &mut self,
         now: Instant,
         versions: &impl Versions,
-    ) -> ComparisonRequest {
+    ) -> Result<ComparisonRequest, Stalled> {
         assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
         let PendingRange { mut range, differs } =
             self.pending.pop().expect("the pass has a range left");
@@ -169,7 +169,7 @@ impl Pass {
         let next = if self.is_fetching_heads {
             None
         } else {
-            versions.scan_versions(range, DIGEST_KEY_COUNT, &mut visit)
+            versions.scan_versions(range, DIGEST_KEY_COUNT, &mut visit)?
         };
         if let Some(next) = next.filter(|next| range.contains(*next)) {
             split(&mut range, Token(next.0 - 1));
@@ -182,7 +182,7 @@ impl Pass {
         };
         self.in_flight = Some(PendingRange { range, differs });
         self.deadline = now + self.timeout;
-        ComparisonRequest { range, newer_than: self.newer_than, summary }
+        Ok(ComparisonRequest { range, newer_than: self.newer_than, summary })
     }
 
     /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true
@@ -200,7 +200,10 @@ impl Pass {
         match reply {
             ComparisonReply::Equal => {}
             ComparisonReply::Subranges(remote) => {
-                let local = subrange_digests(versions, range, self.newer_than);
+                let Ok(local) = subrange_digests(versions, range, self.newer_than) else {
+                    self.fail();
+                    return 0;
+                };
                 // Push in reverse order, because `pending` is a stack.
                 for index in (0..SUBRANGE_COUNT).rev() {
                     if let Some(range) = range.subrange(index)
@@ -258,7 +261,7 @@ fn subrange_digests(
     versions: &impl Versions,
     range: TokenRange,
     newer_than: Timestamp,
-) -> [Digest; SUBRANGE_COUNT] {
+) -> Result<[Digest; SUBRANGE_COUNT], Stalled> {
     let mut digests = [Digest::default(); SUBRANGE_COUNT];
     let mut visit = |token, version: Version| {
         if version.timestamp > newer_than {
@@ -268,19 +271,22 @@ fn subrange_digests(
     let mut cursor = Some(range.first);
     while let Some(first) = cursor.filter(|first| range.contains(*first)) {
         cursor =
-            versions.scan_versions(TokenRange { first, ..range }, DIGEST_KEY_COUNT, &mut visit);
+            versions.scan_versions(TokenRange { first, ..range }, DIGEST_KEY_COUNT, &mut visit)?;
     }
-    digests
+    Ok(digests)
 }
 
 /// Compares the requester's digest with the local records in the range and returns the reply.
-#[must_use]
+///
+/// # Errors
+///
+/// Fails if the store cannot be scanned at present.
 pub fn compare(
     versions: &impl Versions,
     range: TokenRange,
     newer_than: Timestamp,
     remote: Digest,
-) -> ComparisonReply<'static> {
+) -> Result<ComparisonReply<'static>, Stalled> {
     let (mut local, mut subranges) = (Digest::default(), [Digest::default(); SUBRANGE_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
     // keys, the requester compares smaller ranges instead.
@@ -289,12 +295,12 @@ pub fn compare(
             local.add(token, version);
             subranges[range.subrange_index(token)].add(token, version);
         }
-    });
-    if next.is_some_and(|next| range.contains(next)) {
+    })?;
+    Ok(if next.is_some_and(|next| range.contains(next)) {
         ComparisonReply::TooMany
     } else if local == remote {
         ComparisonReply::Equal
     } else {
         ComparisonReply::Subranges(subranges)
-    }
+    })
 }

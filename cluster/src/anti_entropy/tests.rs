@@ -1,5 +1,6 @@
 //! Tests in which anti-entropy must converge nodes with different data.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -31,10 +32,13 @@ impl Versions for ReplicaData {
         TokenRange { first: from, last: to }: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
+        if STALL_COUNTDOWN.replace(STALL_COUNTDOWN.get().wrapping_sub(1)) == 0 {
+            return Err(Stalled);
+        }
         let mut entries = self.0.range(from..=to);
         entries.by_ref().take(budget).for_each(|(token, version)| visit(*token, *version));
-        entries.next().map(|(token, _)| *token)
+        Ok(entries.next().map(|(token, _)| *token))
     }
 
     fn is_damaged(&self) -> bool {
@@ -49,6 +53,11 @@ impl Versions for ReplicaData {
         let tombstone_count = self.0.contains_key(&TOMBSTONE).into();
         GarbageStats { key_count: self.0.len() as u64, tombstone_count, is_urgent: false }
     }
+}
+
+thread_local! {
+    /// The number of scans that succeed before one stalls.
+    static STALL_COUNTDOWN: Cell<u64> = const { Cell::new(u64::MAX) };
 }
 
 /// A store that contains this token has a full disk.
@@ -76,7 +85,12 @@ fn respond(
 ) -> rkyv::util::AlignedVec {
     let ComparisonRequest { range, newer_than, summary: local } = query;
     match local {
-        Summary::Digest(digest) => compare(replicas, *range, *newer_than, *digest).encode(),
+        Summary::Digest(digest) => {
+            let countdown = STALL_COUNTDOWN.replace(u64::MAX);
+            let reply = compare(replicas, *range, *newer_than, *digest).unwrap();
+            STALL_COUNTDOWN.set(countdown);
+            reply.encode()
+        }
         Summary::Versions(known) => {
             let mut deleted = known.clone();
             deleted.retain(|(token, _)| !replicas.0.contains_key(token));
@@ -441,6 +455,40 @@ fn lost_tombstone_revives_no_key() {
     assert!(cluster.replicas[&1].0.contains_key(&Token(6)));
 }
 
+#[test]
+fn stalled_scan_fails_its_comparison() {
+    let (data, topology) = (dataset(300), collected(topology(3, 3), version(8)));
+    let mut damaged = data.clone();
+    damaged.0.insert(Token(5), version(7));
+    for stalled_scan in 0..8 {
+        STALL_COUNTDOWN.set(stalled_scan);
+        let three = [damaged.clone(), data.clone(), data.clone()];
+        let mut cluster = Cluster::new(lose_store(&topology, 1), &three);
+        (0..5).for_each(|_| cluster.advance(RETRY_DELAY));
+        assert_eq!(cluster.local.stats().failed, 1, "scan {stalled_scan}");
+        assert!(cluster.has_recovered && cluster.replicas[&1] == data, "scan {stalled_scan}");
+    }
+}
+
+#[test]
+fn dropped_writes_are_fetched_after_the_shortage() {
+    let mut cluster = Cluster::new(topology(3, 3), &[dataset(10), dataset(10), dataset(10)]);
+    cluster.advance(RECONNECT_DELAY);
+    cluster.replicas.insert(2, dataset(20));
+    cluster.replicas.get_mut(&1).unwrap().0.insert(DISK_FULL, version(1));
+    cluster.local.on_write_dropped(cluster.now);
+    cluster.advance(RECONNECT_DELAY);
+    cluster.replicas.get_mut(&1).unwrap().0.remove(&DISK_FULL);
+    for _ in 0..5 {
+        cluster.local.on_write_dropped(cluster.now);
+        cluster.advance(RECONNECT_DELAY / 2);
+    }
+    assert_eq!(cluster.replicas[&1], dataset(10));
+    assert_eq!(cluster.local.poll_timeout(), Some(cluster.now.at + RECONNECT_DELAY / 2));
+    cluster.advance(RECONNECT_DELAY / 2);
+    assert_eq!(cluster.replicas[&1], dataset(20));
+}
+
 /// A joining node backfills while a rolled-back store holds records that all others have deleted.
 #[test]
 #[ignore = "slow"]
@@ -558,7 +606,7 @@ fn caught_up_records_split_no_missing_range() {
     let first_summary = |newer_than| {
         let peer = Peer { node: NodeId(2), newer_than, ..Peer::default() };
         let mut pass = Pass::new(0, &section, &peer, 1, Instant::ZERO, CONFIG.request_timeout);
-        pass.next_request(Instant::ZERO, &local).summary
+        pass.next_request(Instant::ZERO, &local).unwrap().summary
     };
     let recent = first_summary(version(5).timestamp);
     assert!(matches!(recent, Summary::Versions(known) if known.len() == 1_000));

@@ -27,6 +27,8 @@
 //!   stores when it voted for the opening batch.
 //! - **C6.** Before a leader first uses a key, it fetches the key from a quorum. This ends when its
 //!   store equals, or has been merged with, those of a quorum that had voted in its term.
+//! - **C7.** While candidates depose each other without a commit, each is left alone for twice as long
+//!   as the previous one, unless it is unreachable.
 //!
 //! # Plain writes and reads
 //!

@@ -17,6 +17,35 @@ use crate::wire::message::Reason;
 /// The time for which a new leader is left in place although another replica is preferred.
 pub const TENURE: Duration = Duration::from_secs(2);
 
+/// The number of candidates that may succeed each other at once.
+const FREE_CANDIDATE_COUNT: u8 = 2;
+/// The time that the next one is given. It doubles for each further one, up to [`TENURE`].
+const GRACE_MIN: Duration = Duration::from_millis(40);
+
+/// Exponential backoff for candidates that depose each other before any of them commits (C7).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contest {
+    candidate_count: u8,
+    grace_ends_at: Instant,
+}
+
+impl Contest {
+    /// Records a promise to a candidate other than the previous one. A candidate that keeps failing
+    /// by itself gets no further time.
+    pub(super) fn on_candidate(&mut self, now: Instant) {
+        if let Some(doublings) = self.candidate_count.checked_sub(FREE_CANDIDATE_COUNT) {
+            let factor = 2_u32.saturating_pow(doublings.into());
+            self.grace_ends_at = now + (GRACE_MIN * factor).min(TENURE);
+        }
+        self.candidate_count = self.candidate_count.saturating_add(1);
+    }
+
+    /// Returns true while the latest candidate must be left alone.
+    pub(super) fn protects_candidate(self, now: Instant) -> bool {
+        now < self.grace_ends_at
+    }
+}
+
 /// The node that a core believes to lead a slot, and asks first for one [`TENURE`].
 ///
 /// A hint ends only when a request is routed without it. If a reply could renew it, a core that always
@@ -73,7 +102,7 @@ impl Route {
     pub fn next(&self, view: &View, replicas: &[NodeId], hint: Option<NodeId>) -> Next {
         let hint = hint.filter(|node| replicas.contains(node));
         let mut candidates = hint.iter().chain(replicas);
-        if let Some(node) = candidates.find(|node| !self.excludes(view, **node)) {
+        if let Some(node) = candidates.find(|node| !self.excludes(view, replicas, **node)) {
             return Next::Ask(*node);
         }
         if self.may_recover && self.full_count * 2 < replicas.len() {
@@ -88,8 +117,8 @@ impl Route {
     }
 
     /// Returns true if `node` should not be asked while there is an alternative.
-    pub fn excludes(&self, view: &View, node: NodeId) -> bool {
-        self.declined.contains(&node) || !view.is_responsive(node)
+    pub fn excludes(&self, view: &View, replicas: &[NodeId], node: NodeId) -> bool {
+        self.declined.contains(&node) || !may_lead(view, replicas, node)
     }
 
     /// Records that `node` has declined.
@@ -111,6 +140,17 @@ impl Route {
     pub const fn needs_space(&self) -> bool {
         self.full_count > 0
     }
+}
+
+/// Returns false if `node` is unreachable, or suspected while a majority of `replicas` is not.
+///
+/// A leader needs a majority. If that is slow, each node would otherwise prefer itself, and they would
+/// depose each other indefinitely.
+#[inline]
+pub(super) fn may_lead(view: &View, replicas: &[NodeId], node: NodeId) -> bool {
+    let responsive_count = || replicas.iter().filter(|it| view.is_responsive(**it)).count();
+    view.is_responsive(node)
+        || (view.reachable.contains(&node) && responsive_count() <= replicas.len() / 2)
 }
 
 const fn is_temporary(error: OpError) -> bool {

@@ -10,6 +10,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Number of subranges into which a range is split when the replicas differ.
 pub const SUBRANGE_COUNT: usize = 16;
 
+/// A store cannot be scanned at present, because its disk does not respond. Nothing has been visited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stalled;
+
 /// An inclusive range of tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenRange {

@@ -182,8 +182,8 @@ impl Handle {
         }
         health.writes_refused = health.writes_refused.or_else(|| fullness_reason.clone());
         if !health.unready.is_empty() {
-            // A full disk or memory may be why the node cannot catch up.
-            health.unready.extend(fullness_reason);
+            // Damage, or a full disk or memory, may be why the node cannot catch up.
+            health.unready.extend(fullness_reason.into_iter().chain(describe_damage(&cores)));
             return Ok(health);
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));

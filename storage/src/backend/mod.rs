@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use ambassador::delegatable_trait;
 use bytes::Bytes;
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
 pub use self::error::{DataLoss, Error, ReadError};
@@ -492,13 +492,17 @@ pub trait Replicable {
     }
 
     /// Like [`Replicable::scan_accepted`], but visits only tokens and versions, from the first to
-    /// the last token of `span`. These are held in memory, so the call never waits.
+    /// the last token of `span`. The caller cannot wait for a ticket, so they are best held in memory.
+    ///
+    /// # Errors
+    ///
+    /// A store that reads them from disk fails while that does not respond. The caller tries again later.
     fn scan_versions(
         &self,
         span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token>;
+    ) -> Result<Option<Token>, Stalled>;
 
     /// Purges the records and tombstones of the tokens from `first` to `last`, which have moved to
     /// other nodes. Examines about `budget` index slots and returns the token at which to resume.
@@ -668,7 +672,7 @@ pub mod parts {
     pub use std::time::Duration;
 
     pub use bytes::Bytes;
-    pub use gridkv_cluster::anti_entropy::TokenRange;
+    pub use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
     pub use gridkv_cluster::{
         Instant, Mutation, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
     };

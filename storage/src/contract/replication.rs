@@ -104,7 +104,11 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
         let (mut versions, mut from) = (Vec::new(), Some(first));
         while let Some(first) = from {
             let mut visit = |token: Token, version: Version| versions.push((token, version));
-            from = store.scan_versions(TokenRange { first, last }, budget, &mut visit);
+            let Ok(next) = store.scan_versions(TokenRange { first, last }, budget, &mut visit)
+            else {
+                continue;
+            };
+            from = next;
             assert!(from.is_none_or(|next| next > first && next <= last), "a scan makes progress");
         }
         versions
@@ -366,7 +370,8 @@ fn heads_are_logged_and_invisible(open: Open<'_>) {
     assert_eq!((store.version_max(), store.floor()), (Version::ZERO, Version::ZERO));
     assert_eq!(super::scan_all(&mut *store, 1_000, START), []);
     let all = TokenRange { first: Token::MIN, last: Token::MAX };
-    store.scan_versions(all, 1 << 20, &mut |token, _| panic!("{token:?} has no record"));
+    let mut visit = |token, _| panic!("{token:?} has no record");
+    while store.scan_versions(all, 1 << 20, &mut visit).is_err() {}
 }
 
 /// Applying the output of a scan to another store produces the same accepted records for all keys.

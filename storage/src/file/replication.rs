@@ -1,7 +1,7 @@
 //! The replication interface of the file store: accepted records, including tombstones, and
 //! heads.
 
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::model::token::hidden::OWNER_BYTES_UNIT;
 use gridkv_cluster::{Mutation, Token, TokenKey, Version, WallTime};
 
@@ -122,8 +122,8 @@ impl<D: Disk> Replicable for FileStorage<D> {
         span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        let start = self.scan_start(span.first)?;
+    ) -> Result<Option<Token>, Stalled> {
+        let Some(start) = self.scan_start(span.first) else { return Ok(None) };
         let end = self.range.position(span.last.min(self.range.last()));
         let next = self.index.scan(start, end, budget, &mut |key_id, meta| {
             if let Some(token) = self.range.token_at(key_id.position)
@@ -133,7 +133,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
                 visit(token, meta.version);
             }
         });
-        next.and_then(|position| self.range.token_at(position))
+        Ok(next.and_then(|position| self.range.token_at(position)))
     }
 
     /// The records become garbage in their segments, which are compacted and freed as usual. Until

@@ -35,9 +35,9 @@
 //! # Blocking on the core
 //!
 //! A scan first has a reader thread fetch its blocks into the cache, and then reads them from the
-//! cache on the core, where it also sees the latest writes. `Replicable::scan_versions` and the
-//! steps that purge or reclaim records cannot wait. They read synchronously on the core and
-//! prefetch the next blocks.
+//! cache synchronously, so that it also sees the latest writes. `Replicable::scan_versions` and the
+//! steps that purge or reclaim records have no ticket. They read synchronously and prefetch the next
+//! blocks. All these reads go through the [`scanner`], and are postponed while the disk hangs.
 
 mod admission;
 mod ledger;
@@ -48,6 +48,7 @@ mod recovery;
 mod replication;
 mod resident;
 mod scan;
+mod scanner;
 mod store;
 mod threads;
 mod trees;
@@ -72,6 +73,7 @@ use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 pub use self::recovery::{LsmReport, check_lsm_shard};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
+use self::scanner::Scanner;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
 use self::trees::{DiskUsage, Trees};
 use self::undo::{ReplacedValue, Undo};
@@ -103,6 +105,7 @@ const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
 pub(crate) struct LsmStorage {
     trees: Trees,
     writer: Writer,
+    scanner: Scanner,
     readers: Readers,
     replies: ReplySender,
     completions: mpsc::Receiver<Completion>,
@@ -233,6 +236,7 @@ impl LsmStorage {
         let mut store = Self {
             has_loss: trees.state.contains_key(LOSS_KEY)?,
             writer: Writer::start(trees.clone(), ledger, replies.clone())?,
+            scanner: Scanner::start(trees.clone())?,
             pending: PendingBatch::new(&trees),
             undo: Undo::open(&trees)?,
             usage: trees.usage(),

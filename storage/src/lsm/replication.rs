@@ -1,6 +1,6 @@
 //! The operations that a replica needs from the LSM store.
 
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::model::token::hidden::is_owner;
 use gridkv_cluster::{Mutation, Token, TokenKey, Version};
 
@@ -106,22 +106,24 @@ impl Replicable for LsmStorage {
         span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        let (found, next) = self.scan_blocking(span, budget);
+    ) -> Result<Option<Token>, Stalled> {
+        let (found, next) = self.scan_blocking(span, budget)?;
         found.iter().for_each(|it| visit(it.token, it.meta().version));
-        next
+        Ok(next)
     }
 
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_blocking(TokenRange { first, last }, budget);
+        let Ok((found, next)) = self.scan_blocking(TokenRange { first, last }, budget) else {
+            return Some(first);
+        };
         found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.meta()), None));
         self.prefetch_blocks(next, budget);
         next
     }
 
     fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let (found, next) =
-            self.scan_blocking(TokenRange { first: from, last: Token::MAX }, budget);
+        let span = TokenRange { first: from, last: Token::MAX };
+        let Ok((found, next)) = self.scan_blocking(span, budget) else { return Some(from) };
         for record in &found {
             let meta = record.meta();
             if !meta.is_value() && meta.version <= through {

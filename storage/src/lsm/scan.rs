@@ -1,7 +1,7 @@
 //! Scans in token order, which merge the contents of the trees with the newer records in memory.
 
 use fjall::Slice;
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::{Token, WallTime};
 
 use super::LsmStorage;
@@ -25,6 +25,11 @@ const LAST_EXPIRY: [u8; 8] = [0xff; 8];
 /// The records of one step in token order, and the token at which to resume.
 pub(super) type ScanPage = (Vec<ScannedRecord>, Option<Token>);
 
+/// Expired records, earliest first, and the key of `expiries` at which to resume.
+type ExpiredPage = (Vec<ScannedRecord>, Vec<u8>);
+/// The result of a read, unless the disk does not respond.
+type Scanned<T> = Result<fjall::Result<T>, Stalled>;
+
 /// A record found by a scan.
 pub(super) struct ScannedRecord {
     pub(super) token: Token,
@@ -45,10 +50,12 @@ impl ScannedRecord {
 
 impl LsmStorage {
     /// Scans a token range. Stops after examining about `budget` records.
-    pub(super) fn scan_visible(&self, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
-        let (mut records, next) = self.scan_with_cleared(span, budget)?;
-        records.retain(|it| it.meta().version > self.state.cleared);
-        Ok((records, next))
+    pub(super) fn scan_visible(&self, span: TokenRange, budget: usize) -> Scanned<ScanPage> {
+        let mut page = self.scan_with_cleared(span, budget)?;
+        if let Ok((records, _)) = &mut page {
+            records.retain(|it| it.meta().version > self.state.cleared);
+        }
+        Ok(page)
     }
 
     /// Returns true if a record is in the trees only because the writer has yet to empty them. The
@@ -58,34 +65,34 @@ impl LsmStorage {
     }
 
     /// Like [`Self::scan_visible`], but includes the cleared records that need individual removal.
-    pub(super) fn scan_with_cleared(
-        &self,
-        span: TokenRange,
-        budget: usize,
-    ) -> fjall::Result<ScanPage> {
+    pub(super) fn scan_with_cleared(&self, span: TokenRange, budget: usize) -> Scanned<ScanPage> {
         let (first, last) = (span.first.max(self.range.first()), span.last.min(self.range.last()));
-        if first > last {
-            return Ok((Vec::new(), None));
-        }
+        let Some(span) = TokenRange::new(first, last) else { return Ok(Ok((Vec::new(), None))) };
+        let page = self.scanner.run(move |trees| read_page(trees, span, budget))?;
+        Ok(page.map(|page| self.merge_resident(span, budget, page)))
+    }
+
+    /// Combines a page of the tree with the newer records in memory.
+    fn merge_resident(&self, span: TokenRange, budget: usize, (page, end): ScanPage) -> ScanPage {
         let (mut records, mut examined, mut value_bytes) = (Vec::new(), 0, 0);
         let mut last_seen = None;
-        let mut tree_cursor = TreeCursor::new(&self.trees, first, last);
-        let mut resident = self.resident.range(first..=last).peekable();
+        let mut in_tree = page.into_iter().peekable();
+        let resident = self.resident.range(span.first..=span.last);
+        let mut resident =
+            resident.take_while(|(token, _)| end.is_none_or(|end| *token < end)).peekable();
         loop {
-            let in_tree = tree_cursor.peek()?.map(|record| record.token);
-            let next = [in_tree, resident.peek().map(|(token, _)| *token)];
-            let Some(token) = next.into_iter().flatten().min() else { return Ok((records, None)) };
-            let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
-            let is_step_full = examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX;
-            // Resuming at the aligned token must not visit a record again.
-            if is_step_full && last_seen.is_some_and(|last| aligned > last) {
-                return Ok((records, Some(aligned)));
+            let next = [in_tree.peek().map(|it| it.token), resident.peek().map(|it| it.0)];
+            let Some(token) = next.into_iter().flatten().min() else { return (records, end) };
+            if (examined >= budget || value_bytes >= STEP_BYTES_MAX)
+                && let Some(next) = resume_token(last_seen, token)
+            {
+                return (records, Some(next));
             }
             last_seen = Some(token);
             let entries = resident.next_if(|(next, _)| *next == token);
             let entries = entries.map_or(&[][..], |(_, entries)| entries);
             let start = records.len();
-            while let Some(record) = tree_cursor.next_with(token)? {
+            while let Some(record) = in_tree.next_if(|it| it.token == token) {
                 examined += 1;
                 let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
                 if !is_superseded && !self.is_wiped(&record.meta()) {
@@ -114,8 +121,9 @@ impl LsmStorage {
             return Step::Loading(self.fetch_blocks(from, budget));
         }
         match self.scan_visible(TokenRange { first: from, last: Token::MAX }, budget) {
-            Ok(page) => Step::Done(page),
-            Err(error) => {
+            Ok(Ok(page)) => Step::Done(page),
+            Err(Stalled) => Step::Loading(self.fetch_blocks(from, budget)),
+            Ok(Err(error)) => {
                 let error = self.report_read_error(&error);
                 Step::Loading(self.loads.failed_ticket(error))
             }
@@ -145,22 +153,14 @@ impl LsmStorage {
         missing.map(|it| (it.token, it.key().into())).collect()
     }
 
-    /// Returns the expired records, earliest first, and the key at which to resume.
-    pub(super) fn scan_expired(
-        &self,
-        budget: usize,
-        now: WallTime,
-    ) -> fjall::Result<(Vec<ScannedRecord>, Vec<u8>)> {
-        let mut expired = Vec::new();
-        for (examined, guard) in self.trees.expiries.range(&self.expiry_cursor[..]..).enumerate() {
-            let (key, stub) = guard.into_inner()?;
-            let (at, tree_key) = split_expiry_key(&key).ok_or(DecodeError)?;
-            if at > now || examined >= budget {
-                return Ok((expired, key.to_vec()));
-            }
-            expired.extend(Some(decode(tree_key, stub)?).filter(|it| !self.is_wiped(&it.meta())));
+    /// Returns the next expired records.
+    pub(super) fn scan_expired(&self, budget: usize, now: WallTime) -> Scanned<ExpiredPage> {
+        let from = self.expiry_cursor.clone();
+        let mut page = self.scanner.run(move |trees| read_expired(trees, &from, budget, now))?;
+        if let Ok((expired, _)) = &mut page {
+            expired.retain(|it| !self.is_wiped(&it.meta()));
         }
-        Ok((expired, LAST_EXPIRY.to_vec()))
+        Ok(page)
     }
 
     /// Returns true if any record may have expired.
@@ -175,35 +175,49 @@ fn decode(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
     Ok(ScannedRecord { token, key: key.into(), stored })
 }
 
-/// Iterates over the tree's records in a token range.
-struct TreeCursor {
-    records: fjall::Iter,
-    next: Option<ScannedRecord>,
+/// Returns the token at which a full step ends, given the last token that it has visited and the next.
+fn resume_token(last: Option<Token>, next: Token) -> Option<Token> {
+    let aligned = Token(next.0 & !(CURSOR_ALIGNMENT - 1));
+    // Resuming there must not visit a record again.
+    last.is_some_and(|last| aligned > last).then_some(aligned)
 }
 
-impl TreeCursor {
-    fn new(trees: &Trees, first: Token, last: Token) -> Self {
-        let start = first.0.to_be_bytes().to_vec();
-        let records = match last.next() {
-            Some(end) => trees.records.range(start..end.0.to_be_bytes().to_vec()),
-            None => trees.records.range(start..),
-        };
-        Self { records, next: None }
-    }
-
-    fn peek(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
-        if self.next.is_none()
-            && let Some(guard) = self.records.next()
+/// Reads about `budget` records of the tree.
+fn read_page(trees: &Trees, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
+    let start = span.first.0.to_be_bytes().to_vec();
+    let entries = match span.last.next() {
+        Some(end) => trees.records.range(start..end.0.to_be_bytes().to_vec()),
+        None => trees.records.range(start..),
+    };
+    let mut records = Vec::<ScannedRecord>::new();
+    for guard in entries {
+        let (key, stored) = guard.into_inner()?;
+        let record = decode(&key, stored)?;
+        if records.len() >= budget
+            && let Some(next) = resume_token(records.last().map(|it| it.token), record.token)
         {
-            let (key, record) = guard.into_inner()?;
-            self.next = Some(decode(&key, record)?);
+            return Ok((records, Some(next)));
         }
-        Ok(self.next.as_ref())
+        records.push(record);
     }
+    Ok((records, None))
+}
 
-    /// Returns the next record if it has this token.
-    fn next_with(&mut self, token: Token) -> fjall::Result<Option<ScannedRecord>> {
-        self.peek()?;
-        Ok(self.next.take_if(|found| found.token == token))
+/// Reads up to `budget` records that have expired, starting at a key of `expiries`.
+fn read_expired(
+    trees: &Trees,
+    from: &[u8],
+    budget: usize,
+    now: WallTime,
+) -> fjall::Result<ExpiredPage> {
+    let mut expired = Vec::new();
+    for guard in trees.expiries.range(from..) {
+        let (key, stub) = guard.into_inner()?;
+        let (at, tree_key) = split_expiry_key(&key).ok_or(DecodeError)?;
+        if at > now || expired.len() >= budget {
+            return Ok((expired, key.to_vec()));
+        }
+        expired.push(decode(tree_key, stub)?);
     }
+    Ok((expired, LAST_EXPIRY.to_vec()))
 }

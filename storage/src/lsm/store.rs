@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
@@ -350,8 +350,9 @@ impl Keyspace for LsmStorage {
             return 0;
         }
         let (records, next) = match self.scan_expired(budget, now) {
-            Ok(expired) => expired,
-            Err(error) => {
+            Ok(Ok(expired)) => expired,
+            Err(Stalled) => return 0,
+            Ok(Err(error)) => {
                 self.report_read_error(&error);
                 return 0;
             }
@@ -554,7 +555,8 @@ impl LsmStorage {
     fn continue_clearing(&mut self, budget: usize) {
         let Some(from) = self.clear_cursor else { return };
         let cleared = self.state.cleared;
-        let scanned = self.scan_with_cleared(TokenRange { first: from, last: Token::MAX }, budget);
+        let span = TokenRange { first: from, last: Token::MAX };
+        let Ok(scanned) = self.scan_with_cleared(span, budget) else { return };
         let Ok((found, next)) = scanned.inspect_err(|error| self.report_damage(error)) else {
             // `is_sweeping` stays set, so the removal starts again after a restart.
             self.clear_cursor = None;
@@ -573,11 +575,15 @@ impl LsmStorage {
 
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
-    pub(super) fn scan_blocking(&self, span: TokenRange, budget: usize) -> ScanPage {
-        self.scan_visible(span, budget).unwrap_or_else(|error| {
+    pub(super) fn scan_blocking(
+        &self,
+        span: TokenRange,
+        budget: usize,
+    ) -> Result<ScanPage, Stalled> {
+        Ok(self.scan_visible(span, budget)?.unwrap_or_else(|error| {
             self.report_damage(&error);
             (Vec::new(), None)
-        })
+        }))
     }
 
     pub(super) fn report_damage(&self, error: &fjall::Error) {

@@ -259,7 +259,7 @@ fn foreign_bytes_are_an_error() {
     assert!(store.load_blocking(token_of(b"k"), b"k").is_err());
     let next =
         store.scan_versions(TokenRange { first: Token::MIN, last: Token::MAX }, 10, &mut |_, _| {});
-    assert_eq!((next, store.log_stats().unwrap().damaged_count), (None, 1));
+    assert_eq!((next, store.log_stats().unwrap().damaged_count), (Ok(None), 1));
 }
 
 const CLEARED_COUNT: u64 = 6_000;
@@ -540,6 +540,62 @@ fn lost_batches_are_reported_until_accepted() {
         let key_count = open_with(&directory, true).unwrap().stats().key_count;
         assert_eq!(key_count, kept_count);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn damaged_dead_value_is_dropped_without_loss() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join(LSM_DIRECTORY);
+    let mut store = open(&directory, Tombstones::Drop);
+    (1..=20).for_each(|number| set(&mut *store, &[number], &[number; 5_000], number.into()));
+    store.close();
+    drop(store);
+    let trees = Trees::open(&path, 1 << 20).unwrap();
+    trees.reclaim(|| 1 << 30).unwrap();
+    let blobs = fs::read_dir(trees.values.path().join("blobs")).unwrap();
+    let file = blobs.map(|it| it.unwrap().path()).next().unwrap();
+    drop(trees);
+    let mut store = open(&directory, Tombstones::Drop);
+    delete(&mut *store, &[7], 21);
+    store.close();
+    drop(store);
+    let mut bytes = fs::read(&file).unwrap();
+    let at = bytes.windows(100).position(|it| it == [7; 100]).unwrap();
+    bytes[at] ^= 4;
+    fs::write(&file, &bytes).unwrap();
+    recovery::damage::mark_suspect(directory.path());
+    for _ in 0..2 {
+        let mut store = open_with(&directory, true).unwrap();
+        assert_eq!((store.stats().key_count, store.log_stats().unwrap().lost_count), (19, 0));
+        assert_eq!(value_of(&mut *store, &[7], START), None);
+        assert_eq!(value_of(&mut *store, &[8], START), Some(vec![8; 5_000]));
+        store.close();
+    }
+    assert!(fs::read(&file).ok().is_none_or(|it| it != bytes), "the file is replaced");
+}
+
+#[test]
+fn scans_are_postponed_while_the_disk_hangs() {
+    use crate::backend::Replicable as _;
+
+    let directory = tempfile::tempdir().unwrap();
+    let options = options(directory.path(), Durability::None, &contract::options(Tombstones::Keep));
+    let disk = options.disk.as_ref().unwrap();
+    let mut store = LsmStorage::open(&options, disk, Readers::start().unwrap()).unwrap();
+    set(&mut store, b"key", b"value", 1);
+    let (thaw, hang) = mpsc::channel::<()>();
+    assert!(store.scanner.run(move |_| Ok(hang.recv())).is_err());
+    let (all, mut count) = (TokenRange { first: Token::MIN, last: Token::MAX }, 0);
+    assert!(store.scan_versions(all, 10, &mut |_, _| count += 1).is_err());
+    assert_eq!(store.purge_range(all.first, all.last, 10), Some(all.first));
+    assert_eq!(store.purge_tombstones(all.first, version(2), 10), Some(all.first));
+    assert_eq!(store.collect_expired(10, START), 0);
+    drop(thaw);
+    while store.scan_versions(all, 10, &mut |_, _| count += 1).is_err() {
+        std::thread::yield_now();
+    }
+    assert_eq!((count, store.log_stats().unwrap().damaged_count), (1, 0));
 }
 
 /// Returns a store whose key `long` has a value that is only on disk, and that value.

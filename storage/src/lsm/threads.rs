@@ -64,7 +64,7 @@ pub(super) fn open_trees(directory: &Path, cache_bytes: u64) -> fjall::Result<Tr
 
 /// Runs a call into fjall and converts a panic into an error, so that the store waiting for this
 /// thread is notified.
-fn catch_panic<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
     outcome.unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::{Mutation, Token, TokenKey, Version, WallTime};
 
 use super::{MemoryStorage, record};
@@ -65,12 +65,12 @@ impl Replicable for MemoryStorage {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        self.scan_items(range.first, range.last, budget, &mut |token, item| {
+    ) -> Result<Option<Token>, Stalled> {
+        Ok(self.scan_items(range.first, range.last, budget, &mut |token, item| {
             if token <= range.last {
                 visit(token, item.version());
             }
-        })
+        }))
     }
 
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {

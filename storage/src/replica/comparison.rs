@@ -4,7 +4,7 @@
 //! A peer also sees records that are not durable yet. It merges every record that this store has
 //! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
-use gridkv_cluster::anti_entropy::{TokenRange, Versions, compare};
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange, Versions, compare};
 use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
 use gridkv_cluster::wire::anti_entropy::VERSION_COUNT_MAX;
 use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, RecordsWriter, Summary};
@@ -30,7 +30,7 @@ impl Versions for StoreVersions<'_> {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
         self.0.scan_versions(range, budget, visit)
     }
 
@@ -55,18 +55,20 @@ pub(super) fn handle(
         Ok(is_complete) => is_complete,
         Err(rejection) => return respond(rejection, None),
     };
-    let Ok(query) = ComparisonRequest::decode(mutation) else {
-        let epoch = context.view.epoch();
-        return respond(ReplyKind::Refused { epoch, reason: Reason::Failed }, None);
+    let fail = || {
+        respond(ReplyKind::Refused { epoch: context.view.epoch(), reason: Reason::Failed }, None)
     };
+    let Ok(query) = ComparisonRequest::decode(mutation) else { return fail() };
     let response = match &query.summary {
         Summary::Digest(remote) => {
-            compare(&StoreVersions(store), query.range, query.newer_than, *remote).encode()
+            let reply = compare(&StoreVersions(store), query.range, query.newer_than, *remote);
+            let Ok(reply) = reply else { return fail() };
+            reply.encode()
         }
         Summary::Versions(remote) => {
             let gc_horizon = context.view.topology.gc.horizon();
-            let deleted =
-                if is_complete { purged_records(store, gc_horizon, remote) } else { Vec::new() };
+            let known = if is_complete { &remote[..] } else { &[] };
+            let Ok(deleted) = purged_records(store, gc_horizon, known) else { return fail() };
             missing_records(store, &query, remote, &deleted)?
         }
     };
@@ -79,19 +81,20 @@ fn purged_records(
     store: &dyn Storage,
     gc_horizon: Version,
     remote: &[(Token, Version)],
-) -> Vec<(Token, Version)> {
+) -> Result<Vec<(Token, Version)>, Stalled> {
     if StoreVersions(store).is_damaged() {
         // A record may be absent because of the damage.
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let is_deleted = |&(token, version): &(Token, Version)| {
+    let if_deleted = |&(token, version): &(Token, Version)| {
         let mut is_present = false;
         let range = TokenRange { first: token, last: token };
-        store.scan_versions(range, 1, &mut |_, _| is_present = true);
-        version <= gc_horizon && !is_present
+        let scanned = store.scan_versions(range, 1, &mut |_, _| is_present = true);
+        scanned.map(|_| (!is_present).then_some((token, version))).transpose()
     };
+    let collected = remote.iter().filter(|(_, version)| *version <= gc_horizon);
     // Later anti-entropy rounds find the rest.
-    remote.iter().copied().filter(is_deleted).take(VERSION_COUNT_MAX).collect()
+    collected.filter_map(if_deleted).take(VERSION_COUNT_MAX).collect()
 }
 
 /// Encodes the records that the peer is missing, and where to resume if they do not all fit.

@@ -53,7 +53,7 @@ use crate::backend::{
 use crate::budget::Lease;
 use crate::changes::ChangeLog;
 
-/// The default size of the requests and replies that may wait for one store, in bytes.
+/// The size of the requests and replies that may wait for the stores of a core, in bytes.
 pub const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
 /// A reply to a coordinator.
@@ -190,6 +190,12 @@ impl<S> ReplicaStore<S> {
         self.durability = durability;
     }
 
+    /// Returns true if so many requests and replies wait for the store that it refuses further ones.
+    #[inline]
+    pub const fn is_backlog_full(&self) -> bool {
+        self.waiting_bytes + self.held_bytes > self.backlog_bytes_max
+    }
+
     /// Replaces [`BACKLOG_BYTES_MAX`].
     pub const fn set_backlog_limit(&mut self, bytes: usize) {
         self.backlog_bytes_max = bytes;
@@ -214,9 +220,7 @@ impl<S> ReplicaStore<S> {
         mutation: &Mutation<'_>,
     ) -> Option<Response<S>> {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
-        if self.waiting_bytes + self.held_bytes > self.backlog_bytes_max
-            && request.kind != PeerRequestKind::Clock
-        {
+        if self.is_backlog_full() && request.kind != PeerRequestKind::Clock {
             probe!(true, "a replica with a backlog postpones a request");
             return Response::refusal(source, token, request, Reason::Frozen);
         }

@@ -49,10 +49,11 @@ impl SyncReader {
     #[must_use]
     pub fn slice(&self, from: u64) -> LogSlice {
         let mut slice = LogSlice { next: from, ..LogSlice::default() };
-        let mut entry = AlignedVec::new();
-        while slice.entries.len() < LogSlice::COUNT_MAX {
+        let (mut entry, mut bytes) = (AlignedVec::new(), 0);
+        while slice.entries.len() < LogSlice::COUNT_MAX && bytes < LogSlice::BYTES_MAX {
             match self.read(Sequence(slice.next), &mut entry) {
                 Read::Entry { next, .. } => {
+                    bytes += entry.len();
                     slice.entries.push(std::mem::take(&mut entry));
                     slice.next = next.0;
                 }

@@ -177,3 +177,12 @@ fn concurrent_reads_are_intact_and_ordered() {
     assert!(counts.iter().any(|(read, _)| *read > 0));
     assert!(counts.iter().any(|(_, missed)| *missed > 0), "a reader was overtaken");
 }
+
+#[test]
+fn slice_of_large_entries_is_short() {
+    let (mut log, reader) = sync_log(4 << 20);
+    let first = log.next().0;
+    (0..10).for_each(|_| _ = log.push(&entry(log.next().0, 25_000)));
+    let slice = reader.slice(first);
+    assert_eq!((slice.entries.len(), slice.next, slice.is_last), (2, first + 2, false));
+}

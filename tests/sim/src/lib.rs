@@ -189,6 +189,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "retired parts are dropped for lack of memory",
     "a replica with a backlog postpones a batch",
     "a replica with a backlog postpones a request",
+    "dropped writes are fetched",
     "a command is sent in pieces",
     "a reply is sent in pieces",
     "a piece waits for the next iteration",

@@ -97,3 +97,33 @@ fn full_cluster_accepts_writes_after_expiry() {
         assert_eq!(run_on_keys(&mut world, 0, OpKind::Write, &keys), keys);
     }
 }
+
+/// The member stays reachable, and the writes that it drops do not fit into the sync log.
+#[test]
+#[ignore = "slow"]
+fn member_catches_up_after_a_shortage() {
+    let set_limits = |world: &mut World, memory_bytes, backlog_bytes| {
+        let process = world.process_mut(2);
+        process.set_backlog_limit(backlog_bytes);
+        for (_, store) in process.stores_mut() {
+            store.set_memory_limit(memory_bytes, Eviction::Refuse);
+        }
+    };
+    for (backend, kind, memory_bytes, backlog_bytes) in [
+        (Backend::Memory, OpKind::Write, Some(64 << 10), usize::MAX),
+        (Backend::Memory, OpKind::Append, Some(64 << 10), usize::MAX),
+        (Backend::File, OpKind::Write, None, 0),
+    ] {
+        let mut world = formed_cluster(3, backend);
+        set_limits(&mut world, memory_bytes, backlog_bytes);
+        for key in 0..300 {
+            let write = world.probe_operation(0, key, kind, Level::Quorum);
+            world.start_operation(Operation { value: vec![b'v'; 4_000], ..write });
+        }
+        world.run_for(Duration::from_secs(5));
+        set_limits(&mut world, None, usize::MAX);
+        world.run_for(Duration::from_secs(15));
+        let counts = [0, 1, 2].map(|it| world.process_mut(it).stores_mut()[0].1.stats().key_count);
+        assert!(counts[0] > 200 && counts == [counts[0]; 3], "{backend:?}, {kind:?}: {counts:?}");
+    }
+}

@@ -12,7 +12,7 @@ use gridkv::storage::{
 };
 use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_cluster::Instant;
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 
 /// State that all shards of a node share with the test.
 #[derive(Debug, Default)]
@@ -453,7 +453,7 @@ impl Replicable for SlowStore {
         span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
         self.memory.scan_versions(span, budget, visit)
     }
 

@@ -9,6 +9,7 @@ use super::parts::Contents;
 use super::propose::RECEIPT_MARGIN;
 use super::{Host, SlotDriver};
 use crate::anti_entropy::{Digest, TokenRange};
+use crate::leader::route::Contest;
 use crate::leader::{
     Ballot, Changes, Head, HeadState, LeaderBatch, Message, Receipt, Records, StoredHead, TENURE,
     Term, Witnesses, changes,
@@ -111,6 +112,9 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Rejects terms below `term` from now on. The promise is not durable yet.
     pub(super) fn raise_promise(&mut self, term: Term) {
         if term > self.state.head.promised {
+            if term.leader != self.state.head.promised.leader {
+                self.state.contest.on_candidate(self.now.at);
+            }
             self.state.head.promised = term;
             self.state.tenure_ends_at = self.now.at + TENURE;
             self.mark_dirty();
@@ -273,6 +277,7 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn close_batch(&mut self) {
         self.retire_parts();
         self.state.head.commit();
+        self.state.contest = Contest::default();
         self.mark_dirty();
     }
 
@@ -448,14 +453,15 @@ impl<H: Host> SlotDriver<'_, H> {
         self.node.coordinator.clock_mut().observe(timestamp, self.now.wall).map_err(|_| DRIFT)
     }
 
-    /// Returns the digest of a slot, unless it has more than about `count_max` entries.
+    /// Returns the digest of a slot, unless it has more than about `count_max` entries or its store
+    /// has stalled.
     pub(super) fn digest(&mut self, slot: Slot, count_max: usize) -> Option<Digest> {
         let range = TokenRange { first: slot.first(), last: slot.last() };
         let mut digest = Digest::default();
         let next = self.host.scan_versions(range, count_max, &mut |token, version| {
             digest.add(token, version);
         });
-        next.is_none_or(|next| !range.contains(next)).then_some(digest)
+        next.ok()?.is_none_or(|next| !range.contains(next)).then_some(digest)
     }
 
     /// Computes the tokens of records from a peer, and checks that they are valid for the slot.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::outbox::{Address, Sender};
 use super::state::{InFlight, Leader, PendingGroup, Phase};
 use super::{Current, Host, SlotDriver};
+use crate::leader::route::may_lead;
 use crate::leader::{
     Ballot, Changes, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
 };
@@ -96,11 +97,12 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Returns true if the origin of `group` could turn to the other node `node`.
     fn is_alternative(&self, group: &PendingGroup<H::Request>, node: NodeId) -> bool {
+        let replicas = self.replicas.current();
         let is_excluded = match group.sender.reply_to {
-            Address::Local => self.work.origin.route.excludes(self.view, node),
+            Address::Local => self.work.origin.route.excludes(self.view, replicas, node),
             _ => List::<NodeId>::new(&group.excluded).iter().any(|it| it == node),
         };
-        node != self.local && !is_excluded && self.view.is_responsive(node)
+        node != self.local && !is_excluded && may_lead(self.view, replicas, node)
     }
 
     /// Returns true if this node can lead. Otherwise declines all groups.
@@ -151,7 +153,13 @@ impl<H: Host> SlotDriver<'_, H> {
             promised.epoch == epoch && self.is_alternative(group, promised.leader),
             group.needs_space,
         );
-        if has_leader && (yields || !self.has_caught_up(promised.leader)) {
+        // This holds even if the origin has excluded that candidate (C7).
+        let is_protected = self.state.contest.protects_candidate(self.now.at)
+            && promised.epoch == epoch
+            && promised.leader != self.local
+            && self.view.reachable.contains(&promised.leader);
+        probe!(is_protected, "a candidate is left alone");
+        if is_protected || (has_leader && (yields || !self.has_caught_up(promised.leader))) {
             self.decline(0, Decline::Redirect(promised.leader));
         } else if let Some(reason) = lack_of_space.filter(|_| needs_space) {
             self.decline(0, Decline::Failed(OpError::Refused(reason)));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
-use crate::anti_entropy::TokenRange;
+use crate::anti_entropy::{Stalled, TokenRange};
 use crate::leader::{
     Ballot, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead, StoredPart,
 };
@@ -57,7 +57,7 @@ pub trait Store {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token>;
+    ) -> std::result::Result<Option<Token>, Stalled>;
 
     /// Checks that there is space for a new batch. That of a consumer may use the reserve.
     fn admit(&mut self, records: &[(Token, Mutation<'_>)], is_consumer: bool) -> Result;

@@ -133,8 +133,8 @@ impl<H: Host> SlotDriver<'_, H> {
                 );
                 if has_records && self.is_backlog_full() {
                     self.postpone(sender, id);
-                } else {
-                    self.work.disk.park(sender, id, message);
+                } else if !self.work.disk.park(sender, id, message) {
+                    self.slots.has_dropped_batch |= has_records;
                 }
                 self.preempt_fetch(message);
             }
@@ -152,6 +152,7 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Has the sender repeat its request, if it needs the response.
     fn postpone(&mut self, sender: Sender, id: u64) {
         probe!(true, "a replica with a backlog postpones a batch");
+        self.slots.has_dropped_batch = true;
         self.send(sender.reply_to, id, &Message::Refused(Reason::Frozen));
     }
 
@@ -173,7 +174,14 @@ impl<H: Host> SlotDriver<'_, H> {
         match self.wait_or_refuse(error) {
             None => return false,
             Some(_) if matches!(message, Message::Commit(_)) => {}
-            Some(reason) if is_request => self.send(sender.reply_to, id, &Message::Refused(reason)),
+            Some(reason) if is_request => {
+                if let Message::Accept { batch, .. } = message {
+                    // The parts of a large batch are refused if they do not arrive.
+                    self.slots.has_dropped_batch |=
+                        batch.parts.is_some() || OpError::Refused(reason).is_lack_of_space();
+                }
+                self.send(sender.reply_to, id, &Message::Refused(reason));
+            }
             Some(reason) => self.resign(Decline::Failed(OpError::Refused(reason))),
         }
         true

@@ -128,8 +128,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let Origin { group, route, .. } = &self.work.origin;
         let sent = group.expect("a group is in flight");
         if sent.target != Some(self.local) {
-            let current = self.replicas.current().iter().copied();
-            pack_all(excluded, current.filter(|it| route.excludes(self.view, *it)));
+            let current = self.replicas.current();
+            let is_excluded = |node: &NodeId| route.excludes(self.view, current, *node);
+            pack_all(excluded, current.iter().copied().filter(is_excluded));
         }
         Group {
             origin: self.slots.origin,

@@ -231,7 +231,7 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         for (request, node) in requests.iter().flat_map(|it| faulty.map(|node| (it, node))) {
             let own = &mut self.slots.schedule_slot(request.slot().into()).origin;
-            if !own.route.excludes(self.view, node) {
+            if !own.route.excludes(self.view, self.replicas.current(), node) {
                 own.route.on_declined(node, OpError::NoLeader);
             }
         }

@@ -28,6 +28,8 @@ pub struct LogSlice {
 impl LogSlice {
     /// Maximum number of entries in a slice.
     pub const COUNT_MAX: usize = BATCH_LEN_MAX;
+    /// A slice ends once its entries have this many bytes. It is sent again if any of them fails.
+    pub const BYTES_MAX: usize = 256 << 10;
 }
 
 impl Coordinator {

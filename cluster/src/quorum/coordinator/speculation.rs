@@ -101,3 +101,21 @@ impl Coordinator {
         self.finish_event();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Timestamp;
+
+    /// That batch may have been committed and acknowledged.
+    #[test]
+    fn newer_open_batch_confirms_nothing() {
+        let [stored, newer] =
+            [1, 2].map(|it| Version { timestamp: Timestamp(it), node: NodeId(1) });
+        let speculation = Speculation { peer: NodeId(2), version: stored, hedge_at: Instant::ZERO };
+        let record = Mutation::new(b"key", Some(b"value"), stored);
+        let confirms =
+            |pending| speculation.is_confirmed(ReplyKind::Found { pending }, Some(&record));
+        assert_eq!([Version::ZERO, stored, newer].map(confirms), [true, true, false]);
+    }
+}

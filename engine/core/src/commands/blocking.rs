@@ -335,6 +335,12 @@ mod tests {
         }
     }
 
+    /// The attempt may have taken an element, so another could take a second one.
+    #[test]
+    fn attempt_with_unknown_outcome_is_the_last() {
+        check(POP, &[&RETRYING[..], &[("-UNKNOWN|", "-UNKNOWN|")]].concat());
+    }
+
     #[test]
     fn queued_command_tries_once_before_its_timeout() {
         check(POP, &[("queue", "join"), ("", ""), ("timeout", POP), ("*-1|", "*-1|")]);

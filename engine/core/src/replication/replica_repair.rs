@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::anti_entropy::{
-    self, AntiEntropy, AntiEntropyOutput, GarbageStats, PeerProgress, RepairProgress, Stats,
-    TokenRange,
+    self, AntiEntropy, AntiEntropyOutput, GarbageStats, PeerProgress, RepairProgress, Stalled,
+    Stats, TokenRange,
 };
 use gridkv_cluster::wire::anti_entropy::first_token;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
@@ -24,7 +24,7 @@ impl anti_entropy::Versions for ShardVersions<'_> {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
         let shard = ShardRange::owner(range.first, self.0.layout().shard_count);
         let shard = self.0.iter().find(|it| it.index() == shard.0);
         shard.expect("the compared shard is on this core").scan_versions(range, budget, visit)
@@ -36,6 +36,10 @@ impl anti_entropy::Versions for ShardVersions<'_> {
 
     fn is_disk_full(&self) -> bool {
         self.0.iter().any(Shard::is_disk_full)
+    }
+
+    fn is_saturated(&self) -> bool {
+        self.0.iter().any(|shard| shard.is_backlog_full() || shard.lack_of_space().is_some())
     }
 
     fn garbage(&self) -> GarbageStats {

@@ -1,7 +1,8 @@
 //! Passes a coordinator's requests to this core's replicas, and their replies back.
 
+use gridkv_cluster::anti_entropy::AntiEntropy;
 use gridkv_cluster::quorum::{Context, OpKind, PLAIN_BYTES_MAX, ReplicaState, SlotStatus, View};
-use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, ReplyKind};
 use gridkv_cluster::{Mutation, Now, Token, WallTime};
 use gridkv_storage::replica::Response;
 
@@ -59,10 +60,15 @@ impl Replication {
         let status = |token| self.slots.status(&view, token);
         let context = self.replica_context(now, &view, &is_recovered, &status);
         let shard = shards.by_token(token);
+        let is_dropped = shard.store().shard.is_backlog_full()
+            && matches!(request.kind, PeerRequestKind::Write | PeerRequestKind::Repair);
         let previous_bytes = shard.store().shard.waiting_bytes();
         let clock = self.coordinator.clock_mut();
         let response =
             shard.store().shard.on_peer_request(clock, &context, source, token, request, mutation);
+        if is_dropped {
+            self.anti_entropy.on_write_dropped(now);
+        }
         match response {
             Some(response) => self.deliver_replica_reply(now, response),
             None => self.account.replace(previous_bytes, shard.store().shard.waiting_bytes()),
@@ -107,6 +113,12 @@ impl Replication {
     #[inline(always)]
     pub(super) fn deliver_replica_reply(&mut self, now: Now, response: Response<ReplicaReplyTo>) {
         let Response { source, reply, record, .. } = response;
+        if let ReplyKind::Refused { reason: Reason::DiskFull | Reason::OutOfMemory, .. } =
+            reply.kind
+            && !AntiEntropy::owns_request(reply.id)
+        {
+            self.anti_entropy.on_write_dropped(now);
+        }
         match source {
             ReplicaReplyTo::Link(link) => {
                 self.traces.end(now.at, SpanPart::Served(reply.id, link), SpanOutcome::Answered);

@@ -70,10 +70,13 @@ impl Replication {
             let shard = shards.by_token(token);
             let mut stored = Vec::new();
             let range = TokenRange { first: token, last: token };
-            shard.store().shard.scan_versions(range, 1, &mut |_, version| stored.push(version));
+            let shard = &mut shard.store().shard;
+            let scanned = shard.scan_versions(range, 1, &mut |_, version| stored.push(version));
             // Keep a write that arrived in the meantime. There is one record, so a budget of one is
             // enough.
-            if stored == [version] && shard.store().shard.purge_range(token, token, 1).is_some() {
+            if scanned.is_err()
+                || (stored == [version] && shard.purge_range(token, token, 1).is_some())
+            {
                 cleanup.deleted.push_back((token, version));
                 cleanup.retry_at = now + RETRY_DELAY;
             }

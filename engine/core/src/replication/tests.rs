@@ -286,6 +286,20 @@ fn batches_of_large_values_wait_for_memory() {
 }
 
 #[test]
+fn victim_stays_until_its_deletion_is_committed() {
+    let mut trio = Trio::new();
+    trio.run(Level::All, &["SET k v"]);
+    trio.is_lost = |_, _, _| true;
+    let token = token_key().token(b"k");
+    trio.cores[0].shards.shard(token).set_memory_limit(Some(1), gridkv_storage::Eviction::Lru);
+    for (millis, key_count) in [(100, 1), (3_000, 0)] {
+        (0..millis / 10).for_each(|_| trio.advance(10));
+        assert_eq!(trio.cores[0].shards.shard(token).stats().key_count, key_count);
+        trio.is_lost = |_, _, _| false;
+    }
+}
+
+#[test]
 fn speculative_read_survives_a_silent_peer() {
     for is_noticed in [false, true] {
         let mut trio = Trio::new();

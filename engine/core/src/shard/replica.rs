@@ -1,6 +1,6 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
-use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::leader::Changes;
 use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::quorum::{Archive, Context, RecordError};
@@ -79,7 +79,7 @@ impl Shard {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
         self.replica.store().scan_versions(range, budget, visit)
     }
 
@@ -139,6 +139,12 @@ impl Shard {
     /// See [`gridkv_storage::replica::ReplicaStore::set_backlog_limit`].
     pub const fn set_backlog_limit(&mut self, bytes: usize) {
         self.replica.set_backlog_limit(bytes);
+    }
+
+    /// See [`gridkv_storage::replica::ReplicaStore::is_backlog_full`].
+    #[inline]
+    pub(crate) const fn is_backlog_full(&self) -> bool {
+        self.replica.is_backlog_full()
     }
 
     /// Returns the store, for verifying its contents.

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
+use gridkv_storage::replica::BACKLOG_BYTES_MAX;
 use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
 
@@ -93,7 +94,10 @@ impl Shards {
         assert_eq!(stores.len(), layout.shards_of(local_core).count());
         let owned_count = u16::try_from(stores.len()).expect("at most the shard count");
         let open = |(index, store)| {
-            View::new(index, layout.shard_count, store, options.clone(), budget.clone())
+            let mut view =
+                View::new(index, layout.shard_count, store, options.clone(), budget.clone());
+            view.store().shard.set_backlog_limit(BACKLOG_BYTES_MAX / usize::from(owned_count));
+            view
         };
         let shards = layout.shards_of(local_core).zip(stores).map(open).collect();
         let ShardOptions { token_key, changed_keys, .. } = options;

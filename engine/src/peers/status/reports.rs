@@ -143,7 +143,7 @@ pub(crate) fn is_broken(report: &Report) -> bool {
 }
 
 /// Returns the problems of one core, the most severe first.
-fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 4] {
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 5] {
     let shards = &host.state().core.shards;
     let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
     let is_unreliable = has_failed
@@ -155,6 +155,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 4] {
         shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
         warning,
         is_unreliable.then_some(Report::UNRELIABLE),
+        shards.iter().any(Shard::is_damaged).then_some("it has damaged data; see its log"),
     ]
 }
 

@@ -43,7 +43,7 @@ fn versions(fx: &Fixture) -> BTreeSet<(Token, Version)> {
     let next = fx.store.scan_versions(span, usize::MAX, &mut |token, version| {
         found.insert((token, version));
     });
-    assert_eq!(next, None);
+    assert_eq!(next, Ok(None));
     found
 }
 

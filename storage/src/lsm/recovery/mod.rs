@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use fjall::{LsmError, PersistMode};
 use gridkv_cluster::ShardRange;
 
-use self::damage::{MARKER, find_damaged, mark_suspect, rebuild, remove_marker};
+use self::damage::{Damage, MARKER, find_damage, mark_suspect, rebuild, remove_marker};
 use self::files::SCRATCH_DIRECTORY;
 use self::marks::{Mismatch, find_mismatches};
 use self::salvage::{reconcile, salvage};
@@ -26,6 +26,7 @@ use crate::lineage::Lineage;
 
 const UNREADABLE: &str = "a file in the directory `lsm` is missing or damaged";
 const DAMAGED: &str = "records are unreadable";
+const DAMAGED_WITHOUT_LOSS: &str = "a file is damaged, but all records are readable";
 const CHECK_CACHE_BYTES: u64 = 1 << 20;
 
 /// The condition of a store's files. A string describes the evidence of a loss.
@@ -152,23 +153,26 @@ fn open_usable(
         Finding::Unusable(_, values) => {
             // An outdated value would have the version of its record, so no repair would replace it.
             let omitted = values.filter(|_| is_member);
-            salvage(shard, &|part| Some(part) != omitted.as_deref(), |_| Ok(()))?;
+            salvage(shard, &|part| Some(part) != omitted.as_deref(), true, |_| Ok(()))?;
             open_trees(&directory, cache_bytes)?
         }
         Finding::Foreign => {
-            salvage(shard, &|_| false, |_| Ok(()))?;
+            salvage(shard, &|_| false, true, |_| Ok(()))?;
             open_trees(&directory, cache_bytes)?
         }
     };
     // An operator may accept a loss that only `check` has found.
     let is_suspect = has_loss || shard.join(MARKER).exists() || (!is_member && !disk.loss.is_fatal);
-    let damaged = if is_suspect { find_damaged(&trees)? } else { Vec::new() };
-    if damaged.is_empty() {
+    let mut damage = if is_suspect { find_damage(&trees)? } else { Damage::default() };
+    if damage.trees.is_empty() {
         return Ok((trees, has_loss));
     }
-    report(DAMAGED)?;
-    rebuild(shard, trees, &damaged)?;
-    Ok((open_trees(&directory, cache_bytes)?, true))
+    if damage.has_loss {
+        report(DAMAGED)?;
+    }
+    damage.has_loss |= has_loss;
+    rebuild(shard, trees, &damage)?;
+    Ok((open_trees(&directory, cache_bytes)?, damage.has_loss))
 }
 
 /// Opens and verifies the trees of a store, and completes an interrupted clear.
@@ -179,10 +183,16 @@ pub(super) fn recover(
 ) -> fjall::Result<(Trees, Ledger, StoreState)> {
     check_backend(&disk.directory)?;
     files::remove_tree(&disk.directory.join(SCRATCH_DIRECTORY))?;
-    let (trees, has_loss) = open_usable(options, disk, cache_bytes)?;
-    remove_marker(&disk.directory)?;
-    // A compaction may meet a corrupt block at any time.
-    start_run(options, disk, trees, has_loss).inspect_err(|_| mark_suspect(&disk.directory))
+    let start = || {
+        let (trees, has_loss) = open_usable(options, disk, cache_bytes)?;
+        remove_marker(&disk.directory)?;
+        start_run(options, disk, trees, has_loss).inspect_err(|_| mark_suspect(&disk.directory))
+    };
+    match start() {
+        // A compaction may meet a corrupt block at any time. The second attempt verifies the files.
+        Err(fjall::Error::Poisoned) => start(),
+        result => result,
+    }
 }
 
 fn start_run(
@@ -216,7 +226,7 @@ pub struct LsmReport {
     pub table_count: usize,
     /// Size of the files, in bytes.
     pub disk_bytes: u64,
-    /// The evidence that writes have been lost or are unreadable, if there is any.
+    /// The evidence that writes have been lost or files are damaged, if there is any.
     pub loss: Option<&'static str>,
 }
 
@@ -238,10 +248,14 @@ pub fn check_lsm_shard(directory: &Directory, index: u16) -> io::Result<LsmRepor
         let finding = inspect(&scratch, CHECK_CACHE_BYTES, range, &directory.lineage(index))?;
         let mut report = LsmReport { loss: finding.evidence(), ..LsmReport::default() };
         if let Finding::Intact(trees) | Finding::Incomplete(trees, _) = finding {
-            if find_damaged(&trees)?.is_empty() {
-                count(&trees, &mut report)?;
-            } else {
+            let damage = find_damage(&trees)?;
+            if damage.has_loss {
                 report.loss = Some(DAMAGED);
+            } else {
+                count(&trees, &mut report)?;
+                if !damage.trees.is_empty() {
+                    report.loss.get_or_insert(DAMAGED_WITHOUT_LOSS);
+                }
             }
         }
         Ok::<_, fjall::Error>(report)

@@ -98,11 +98,12 @@ impl Assembly {
 }
 
 /// Replaces the database of a shard with one that has its usable parts, among those that `is_wanted`
-/// accepts, and with what `fill` adds. The new database has [`LOSS_KEY`], and must be
-/// [reconciled](reconcile).
+/// accepts, and with what `fill` adds. If it `has_loss`, the new database has [`LOSS_KEY`], and
+/// must be [reconciled](reconcile).
 pub(super) fn salvage(
     shard: &Path,
     is_wanted: &dyn Fn(&Path) -> bool,
+    has_loss: bool,
     fill: impl FnOnce(&Trees) -> fjall::Result<()>,
 ) -> fjall::Result<()> {
     let (old, scratch) = (shard.join(LSM_DIRECTORY), shard.join(SCRATCH_DIRECTORY));
@@ -133,7 +134,9 @@ pub(super) fn salvage(
     }
     let trees = assembly.open()?;
     fill(&trees)?;
-    trees.state.insert(LOSS_KEY, [])?;
+    if has_loss {
+        trees.state.insert(LOSS_KEY, [])?;
+    }
     trees.state.remove(MARKS_KEY)?;
     trees.database.persist(PersistMode::SyncAll)?;
     drop(trees);

@@ -145,6 +145,11 @@ impl Core {
         self.machine.shards.iter_mut().for_each(|it| it.set_memory_limit(Some(bytes), policy));
     }
 
+    #[cfg(test)]
+    pub(crate) fn set_backlog_limit(&mut self, bytes: usize) {
+        self.machine.shards.iter_mut().for_each(|shard| shard.set_backlog_limit(bytes));
+    }
+
     pub(crate) fn replication(&self) -> &Replication {
         self.machine.replication.as_ref().expect("a simulated node is in a cluster")
     }

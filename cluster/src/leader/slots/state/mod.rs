@@ -22,6 +22,7 @@ use super::transfer::{Download, Pull, Upload};
 use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
 use crate::leader::changes::ChangesWriter;
+use crate::leader::route::Contest;
 use crate::leader::{Ballot, Head, Hint, Instance, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::archive::Packed;
 use crate::model::token::slot_set::SlotSet;
@@ -74,6 +75,9 @@ pub struct Slots<R: Request> {
     pub(super) witnessed: FxHashMap<Token, Version>,
     /// The cut of this node's latest snapshot (G3).
     pub snapshot_cut: Timestamp,
+    /// Set when a replica drops a batch that the others may commit. The driver resets it, and tells
+    /// anti-entropy.
+    pub has_dropped_batch: bool,
     pub(super) answers: Answers,
     pub(super) retired: RetiredParts,
     /// The sum of [`SlotRequests::backlog_bytes`], without the slot that is handling an event.
@@ -155,6 +159,7 @@ pub(super) struct SlotState<R: Request> {
     pub(super) is_dirty: bool,
     /// The promised leader keeps the slot until then, even if it is not the preferred one.
     pub(super) tenure_ends_at: Instant,
+    pub(super) contest: Contest,
     pub(super) grant: LeaseGrant,
     pub(super) leader: Option<Box<Leader>>,
     /// The last ballot that this process proposed and never declared committed.
@@ -177,6 +182,7 @@ impl<R: Request> Default for SlotState<R> {
             lagged_at: Instant::ZERO,
             is_dirty: false,
             tenure_ends_at: Instant::ZERO,
+            contest: Contest::default(),
             grant: LeaseGrant::default(),
             leader: None,
             abandoned: Ballot::default(),
@@ -416,13 +422,16 @@ impl DiskWait {
         self.pending_count > 0
     }
 
-    pub(super) fn park(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
-        if self.parked.len() < PARKED_COUNT_MAX {
+    /// Queues a message. Returns false if there is no room, and it is lost.
+    pub(super) fn park(&mut self, sender: Sender, id: u64, message: &Message<'_>) -> bool {
+        let has_room = self.parked.len() < PARKED_COUNT_MAX;
+        if has_room {
             let mut bytes = Vec::new();
             message.pack(&mut bytes);
             self.parked_bytes += bytes.len();
             self.parked.push_back((sender, id, bytes));
         }
+        has_room
     }
 }
 
@@ -533,6 +542,7 @@ impl<R: Request> Slots<R> {
             renewals: VecDeque::new(),
             witnessed: FxHashMap::default(),
             snapshot_cut: Timestamp::ZERO,
+            has_dropped_batch: false,
             answers: Answers::default(),
             retired: RetiredParts::default(),
             backlog_bytes: 0,

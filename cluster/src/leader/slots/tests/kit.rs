@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fastrand::Rng;
+
 use super::replica::{Client, Op, Replica, TOKEN};
 use crate::leader::slots::*;
 use crate::leader::{Head, SlotMessage};
@@ -196,7 +198,9 @@ impl Trio {
     /// Delivers messages until none is left. Those between members are lost unless `arrives` holds.
     pub(super) fn deliver(&mut self, arrives: impl Fn(&Sent) -> bool) {
         (0..3).for_each(|at| self.drain(at));
+        let earlier_count = self.log.len();
         while let Some(sent) = self.in_flight.pop_front() {
+            assert!(self.log.len() < earlier_count + 100_000, "the messages never end");
             if sent.from == sent.to || arrives(&sent) {
                 self.receive(sent.from, sent.to, (sent.instance, sent.id), &sent.message());
             }
@@ -217,6 +221,20 @@ impl Trio {
                 }
             }
             self.deliver(&arrives);
+        }
+    }
+
+    /// Lets 10 ms pass, in which most links deliver the messages that were sent before.
+    pub(super) fn step_with_delays(&mut self, rng: &mut Rng) {
+        let step = Duration::from_millis(10);
+        self.now = Now::new(self.now.at + step, self.now.wall + step);
+        (0..3).for_each(|at| self.drain(at));
+        let is_open = [(); 3].map(|()| [(); 3].map(|()| rng.u8(..4) > 0));
+        let (due, delayed) = self.in_flight.drain(..).partition(|it| is_open[it.from][it.to]);
+        self.in_flight = delayed;
+        for sent in due {
+            self.receive(sent.from, sent.to, (sent.instance, sent.id), &sent.message());
+            self.log.push(sent);
         }
     }
 
@@ -242,6 +260,17 @@ impl Trio {
         slots.on_view(self.now, coordinator.view().unwrap());
         slots.watch_all_heads(self.now);
         is_valid
+    }
+
+    /// Makes a member suspect another.
+    pub(super) fn suspect(&mut self, at: usize, other: usize) {
+        let node = self.members[other].id;
+        let Member { slots, coordinator, .. } = &mut self.members[at];
+        let mut view = View::clone(coordinator.view().unwrap());
+        view.suspected.insert(node);
+        while coordinator.poll_output().is_some() {}
+        slots.on_view(self.now, &view);
+        coordinator.on_view(self.now, view);
     }
 
     /// Stores a plain write on one member.

@@ -66,6 +66,7 @@ fn replica_with_a_backlog_postpones_batches() {
     assert_eq!(trio.results(0).len(), 51);
     assert!(trio.count(|it| it == Message::Refused(Reason::Frozen)) > 40);
     assert!(trio.members[2].slots.backlog_bytes < 4_000);
+    assert_eq!([1, 2].map(|at| trio.members[at].slots.has_dropped_batch), [false, true]);
     let mut bytes = Vec::new();
     Message::Merge(trio.head(0).state()).pack(&mut bytes);
     let (before, merge) = (trio.members[2].slots.backlog_bytes, Packed::unpack(&mut &bytes[..]));
@@ -89,4 +90,33 @@ fn batch_has_memory_until_it_is_settled() {
     trio.submit(0, Op::Append).deliver(|_| true);
     assert!(trio.results(0)[0].as_ref().is_ok_and(|it| it.len() > 100_000));
     assert!(trio.members[0].slots.memory_bytes() < idle_bytes + 10_000);
+}
+
+/// A vote takes up to 100 ms, whereas a higher term deposes a candidate at once.
+#[test]
+#[ignore = "slow"]
+fn c7_members_that_suspect_each_other_are_served() {
+    for pattern in 0..64 {
+        let (mut trio, mut rng) = (Trio::new(), fastrand::Rng::with_seed(pattern));
+        for (at, distance) in (0..3).flat_map(|at| [(at, 1), (at, 2)]) {
+            if (pattern >> (2 * at + distance - 1)) & 1 == 1 {
+                trio.suspect(at, (at + distance) % 3);
+            }
+        }
+        let mut served_count = 0;
+        for step in 0..1_000 {
+            trio.members.iter_mut().for_each(|it| it.host.is_disk_stalled = step % 10 > 0);
+            if step % 10 == 0 && step < 900 {
+                trio.submit(step / 10 % 3, Op::Append);
+            }
+            trio.step_with_delays(&mut rng);
+            served_count += (0..3).flat_map(|at| trio.results(at)).flatten().count();
+        }
+        let term_count = trio.count(|it| matches!(it, Message::Prepare(_))) / 2;
+        // In a cycle, every leader is suspected by a member that has another choice.
+        let is_cycle = pattern == 0b01_0101 || pattern == 0b10_1010;
+        let is_served =
+            if is_cycle { served_count > 30 } else { served_count == 90 && term_count <= 20 };
+        assert!(is_served, "{pattern:06b}: {served_count} commands in {term_count} terms");
+    }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::kit::KEY;
-use crate::anti_entropy::TokenRange;
+use crate::anti_entropy::{Stalled, TokenRange};
 use crate::leader::slots::*;
 use crate::leader::{
     Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Records, StoredHead, StoredPart,
@@ -265,9 +265,9 @@ impl Store for Replica {
         range: TokenRange,
         _: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> Result<Option<Token>, Stalled> {
         self.record.iter().filter(|_| range.contains(TOKEN)).for_each(|it| visit(TOKEN, it.0));
-        None
+        Ok(None)
     }
 
     fn admit(&mut self, _: &[(Token, Mutation<'_>)], _: bool) -> Outcome {

@@ -177,6 +177,9 @@ impl Replication {
             self.slots.outbox.recycle(bytes);
         } else {
             self.slots.end_events();
+            if std::mem::take(&mut self.slots.has_dropped_batch) {
+                self.anti_entropy.on_write_dropped(now);
+            }
             self.hosts.batches.occupy(self.slots.batch_bytes(), shards.budget());
             return false;
         }

@@ -1,7 +1,7 @@
 //! A core as the [`Host`] of one slot.
 
 use bytes::Bytes;
-use gridkv_cluster::anti_entropy::{AntiEntropy, TokenRange};
+use gridkv_cluster::anti_entropy::{AntiEntropy, Stalled, TokenRange};
 use gridkv_cluster::leader::slots::{
     self, Attempt as _, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
 };
@@ -105,7 +105,7 @@ impl slots::Store for SlotHost<'_> {
         range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
+    ) -> std::result::Result<Option<Token>, Stalled> {
         self.store().shard.scan_versions(range, budget, visit)
     }
 
