@@ -42,7 +42,7 @@ impl AntiEntropy {
         else {
             return;
         };
-        let Some(view) = self.view.clone().filter(|_| !versions.is_saturated()) else {
+        let Some(view) = self.view.clone().filter(|_| !versions.lacks_space()) else {
             self.dropped.not_before = now + RECONNECT_DELAY;
             return;
         };

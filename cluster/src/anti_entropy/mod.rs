@@ -124,10 +124,15 @@ pub trait Versions {
         false
     }
 
-    /// Returns true if a store rejects writes for lack of memory, disk space or speed. Needed only on
-    /// the requesting side.
-    fn is_saturated(&self) -> bool {
+    /// Returns true if a store's memory or disk is full. Needed only on the requesting side.
+    fn lacks_space(&self) -> bool {
         self.is_disk_full()
+    }
+
+    /// Returns true if a store is too far behind to take further writes. Needed only on the
+    /// requesting side.
+    fn has_backlog(&self) -> bool {
+        false
     }
 
     /// Returns how much tombstone garbage collection would free. Needed only on the requesting
@@ -479,10 +484,6 @@ impl AntiEntropy {
         };
         if let ReplyKind::Refused { reason, .. } = reply.kind {
             pass.refusal = Some(reason);
-            if reason == Reason::Frozen {
-                // The records of any other section would be fetched in vain too.
-                self.throttled_until = self.throttled_until.max(now.at + RETRY_DELAY);
-            }
         }
         pass.on_merged(now.at, is_merged);
     }
@@ -502,7 +503,12 @@ impl AntiEntropy {
         loop {
             let next_at = self.next_pass_at.map(|at| at.max(self.throttled_until));
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
-                self.start_pass(now.at);
+                if versions.has_backlog() {
+                    // Merges are never refused, so those of failed passes would pile up.
+                    self.throttled_until = now.at + RETRY_DELAY;
+                } else {
+                    self.start_pass(now.at);
+                }
             }
             let Some(pass) = &mut self.pass else { break };
             if pass.deadline <= now.at {

@@ -49,6 +49,10 @@ impl Versions for ReplicaData {
         self.0.contains_key(&DISK_FULL)
     }
 
+    fn has_backlog(&self) -> bool {
+        self.0.contains_key(&BACKLOG)
+    }
+
     fn garbage(&self) -> GarbageStats {
         let tombstone_count = self.0.contains_key(&TOMBSTONE).into();
         GarbageStats { key_count: self.0.len() as u64, tombstone_count, is_urgent: false }
@@ -62,6 +66,8 @@ thread_local! {
 
 /// A store that contains this token has a full disk.
 const DISK_FULL: Token = Token(0xf011);
+/// A store that contains this token is behind with its writes.
+const BACKLOG: Token = Token(0x510);
 /// The token that represents a deleted key.
 const TOMBSTONE: Token = Token(0xdead);
 /// A store that contains this token reports corrupt files.
@@ -468,6 +474,17 @@ fn stalled_scan_fails_its_comparison() {
         assert_eq!(cluster.local.stats().failed, 1, "scan {stalled_scan}");
         assert!(cluster.has_recovered && cluster.replicas[&1] == data, "scan {stalled_scan}");
     }
+}
+
+#[test]
+fn comparison_waits_for_the_backlog() {
+    let slow = ReplicaData([(BACKLOG, version(1))].into());
+    let mut cluster = Cluster::new(topology(3, 3), &[slow, dataset(10), dataset(10)]);
+    cluster.advance(RECONNECT_DELAY);
+    assert_eq!(cluster.local.stats().requests, 0);
+    cluster.replicas.insert(1, ReplicaData::default());
+    cluster.advance(RETRY_DELAY);
+    assert_eq!(cluster.replicas[&1], dataset(10));
 }
 
 #[test]

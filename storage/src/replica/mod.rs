@@ -21,7 +21,8 @@
 //! - The first message of a queue waits for exactly one ticket, and every ticket eventually becomes
 //!   ready, so every queue drains.
 //! - While the waiting requests and replies exceed their limit, further requests are told to retry.
-//!   Coordinators need not wait for this replica, so nothing else would limit its memory.
+//!   Coordinators need not wait for this replica, so nothing else would limit its memory. Anti-entropy
+//!   does wait, so its merges are exempt.
 //! - A reply is released when the WAL is durable up to its position. If the WAL fails first, the
 //!   reply is dropped: after a restart its record may or may not exist, so the replica must claim
 //!   neither.
@@ -220,7 +221,9 @@ impl<S> ReplicaStore<S> {
         mutation: &Mutation<'_>,
     ) -> Option<Response<S>> {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
-        if self.is_backlog_full() && request.kind != PeerRequestKind::Clock {
+        if self.is_backlog_full()
+            && !matches!(request.kind, PeerRequestKind::Clock | PeerRequestKind::Merge)
+        {
             probe!(true, "a replica with a backlog postpones a request");
             return Response::refusal(source, token, request, Reason::Frozen);
         }

@@ -38,8 +38,12 @@ impl anti_entropy::Versions for ShardVersions<'_> {
         self.0.iter().any(Shard::is_disk_full)
     }
 
-    fn is_saturated(&self) -> bool {
-        self.0.iter().any(|shard| shard.is_backlog_full() || shard.lack_of_space().is_some())
+    fn lacks_space(&self) -> bool {
+        self.0.iter().any(|shard| shard.lack_of_space().is_some())
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.0.iter().any(Shard::is_backlog_full)
     }
 
     fn garbage(&self) -> GarbageStats {
