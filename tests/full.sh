@@ -56,9 +56,9 @@ step "Rust tests"
 SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
 
 step "integration tests without io_uring"
-tests/without_io_uring.py "${cargo_test[@]}" --test={disk,embedding,leaks,serving,wake_ups} -- --include-ignored
+tests/without_io_uring.py "${cargo_test[@]}" --test={embedding,leaks,wake_ups} -- --include-ignored
 # The nightly run repeats the slow ones too.
-tests/without_io_uring.py "${cargo_test[@]}" --test=cluster
+tests/without_io_uring.py "${cargo_test[@]}" --test={cluster,disk,serving}
 
 step "examples"
 # They were built with the tests, and check their own results.
@@ -81,6 +81,11 @@ for mode in "" --standalone --schedules; do
     "$target/debug/sim" --seed 1 $mode 2>&1 | tail -n 5
 done
 tests/mutants.sh 86_replica_ignores_its_promise
+
+step "Porcupine and the microbenchmarks, briefly"
+cargo xtask histories --phase 1s
+# `table` takes minutes without optimization.
+"${cargo_test[@]}" --bench={allocations,embedded,frames,group_commit,hit_rate,parser,signatures,sync_log}
 
 step "black-box tests"
 python3 tests/blackbox "$server"

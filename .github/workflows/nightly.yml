@@ -39,9 +39,9 @@ jobs:
             run: |
               rustup toolchain install nightly --profile minimal --component miri,rust-src
               cargo xtask miri
-          - name: clusters without io_uring
+          - name: without io_uring
             tier: full
-            run: as-root tests/without_io_uring.py cargo test --workspace --config .cargo/full.toml --test cluster -- --include-ignored
+            run: as-root tests/without_io_uring.py cargo test --workspace --config .cargo/full.toml --test={cluster,disk,serving} -- --include-ignored
           - name: soak
             tier: full
             run: as-root cargo xtask soak --fixed --minutes 120

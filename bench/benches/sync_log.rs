@@ -91,7 +91,8 @@ fn append_while_read(criterion: &mut Criterion) {
             });
             stop.store(true, Ordering::Relaxed);
             let read_count = follower.join().expect("a reader does not panic");
-            assert!(read_count > 0, "the reader read no entries");
+            // `cargo test` appends only one entry, which the reader may not see in time.
+            assert!(read_count > 0 || cfg!(debug_assertions), "the reader read no entries");
         });
     }
     group.finish();

@@ -565,3 +565,16 @@ fn copy_may_be_larger_than_a_segment() {
     pair.run_until_replied();
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
 }
+
+/// Another core's clock may be ahead, and so may the cut of a snapshot.
+#[test]
+fn writes_after_a_cut_are_newer() {
+    let mut pair = Pair::new(None);
+    let cut = Timestamp::from_wall(WallTime::from_millis(1 << 42));
+    pair.cores.iter_mut().for_each(|core| core.advance_clocks(cut));
+    pair.send_all(&["SET k v"]);
+    pair.run_until_idle();
+    let token = token_key().token(b"k");
+    let shard = pair.cores[LAYOUT.core_of(token)].shards.shard(token);
+    assert!(shard.store_mut().accepted(token, b"k").version().is_ok_and(|it| it.timestamp > cut));
+}

@@ -300,6 +300,17 @@ fn victim_stays_until_its_deletion_is_committed() {
 }
 
 #[test]
+fn frozen_replica_serves_no_other_thread() {
+    let (mut trio, token) = (Trio::new(), token_key().token(b"k"));
+    trio.cores[0].shards.shard(token).share_reads(true).unwrap();
+    for is_serving in [true, false] {
+        trio.advance(1);
+        assert_eq!(trio.cores[0].replication.as_ref().unwrap().serves_locally(token), is_serving);
+        trio.cores[0].with_replication(|it, shards| it.survey(shards));
+    }
+}
+
+#[test]
 fn speculative_read_survives_a_silent_peer() {
     for is_noticed in [false, true] {
         let mut trio = Trio::new();
