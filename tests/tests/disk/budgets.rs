@@ -104,3 +104,27 @@ fn changes_of_cold_values_share_their_memory() {
         assert!(growth < 200, "{growth} MiB with {storage}");
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn store_that_rejects_keys_counts_as_full() {
+    for backend in ["memory", "file"] {
+        let (_directory, data) = temp_path("data");
+        let limits = ["--cores", "1", "--shards", "1", "--max-memory", "1MiB"];
+        let server = ServerProcess::start(
+            &[&["--storage", backend, "--data", utf8(&data)], &limits[..]].concat(),
+        );
+        let (mut client, mut keys) = (server.connect(), 0..);
+        let mut write =
+            || client.pipeline(keys.by_ref().take(500).map(|it| format!("SET {it} v EX 9999")));
+        while write().contains(&ok()) {}
+        // The rejected keys differ in how much the index would have to grow.
+        for key in 0..20 {
+            if client.cmd(&format!("SET last{key} v EX 9999")) != ok() {
+                assert_eq!(server.metric("gridkv_memory_full_shards"), 1, "{backend}");
+            }
+        }
+        client.cmd_ok("FLUSHALL");
+        wait_for("the store has space", || server.metric("gridkv_memory_full_shards") == 0);
+    }
+}

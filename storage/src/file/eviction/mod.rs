@@ -120,6 +120,9 @@ impl<D: Disk> FileStorage<D> {
                 Err(Error::Busy(ticket))
             }
             _ => {
+                // Even an empty cache takes memory. The store must count as full until the index shrinks.
+                let index_bytes = self.index.memory_bytes() + self.evictor.memory_bytes();
+                let needed_bytes = needed_bytes.max(max_bytes.saturating_sub(index_bytes) + 1);
                 Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
             }
         }

@@ -297,6 +297,8 @@ impl Index {
                 }
                 notify(event);
             });
+            // Spare capacity counts towards the memory limit, which the keys may have just fitted.
+            partition.shrink();
             self.partition_bytes += partition.bytes();
             self.timestamp_max = self.timestamp_max.max(partition.timestamp_max());
             entries = &entries[count..];

@@ -317,6 +317,12 @@ impl Partition {
             // Every record with an expiry has an extra.
             self.expiry_min = self.expiry_min.min(extra.expires_at().unwrap_or(WallTime::MAX));
             let at = self.extra_index(extra.sort_key).expect_err("an entry has one extra");
+            if self.extras.len() == self.extras.capacity() {
+                // Doubling would waste more memory than the entries take.
+                let count = self.extras.len() + self.extras.len() / 8 + 1;
+                let count = allocation_bytes(count * size_of::<Extra>()) / size_of::<Extra>();
+                self.extras.reserve_exact(count - self.extras.len());
+            }
             self.extras.insert(at, extra);
         }
     }

@@ -190,6 +190,36 @@ fn hash_tagged_keys_need_no_extra_memory() {
 }
 
 #[test]
+fn expiring_keys_take_their_documented_memory() {
+    let (mut index, mut rng) = (Index::new(), Rng::with_seed(3));
+    let meta = RecordMeta { expires_at: Some(WallTime::MAX), ..inline_meta(&mut rng) };
+    let empty_bytes = index.memory_bytes();
+    for count in 1..=10_000 {
+        let position = random_position(&mut rng, Clustering::HashTag);
+        index.put(KeyId { position, fingerprint: 0 }, &meta);
+        let key_bytes = (index.memory_bytes() - empty_bytes) / count;
+        assert!(count < 4_000 || key_bytes <= 100, "{count} keys take {key_bytes} bytes each");
+    }
+}
+
+#[test]
+fn rebuilt_index_takes_no_more_memory() {
+    let (mut original, mut rebuilt, mut rng) = (Index::new(), Index::new(), Rng::with_seed(3));
+    let plain = inline_meta(&mut rng);
+    let positions: Vec<u64> = (0..20_000).map(|_| rng.u64(..)).collect();
+    for meta in [plain, RecordMeta { expires_at: Some(WallTime::MAX), ..plain }] {
+        let mut batch = LoadBatch::with_capacity(positions.len());
+        for key_id in positions.iter().map(|&position| KeyId { position, fingerprint: 0 }) {
+            original.put(key_id, &meta);
+            batch.add(key_id, &meta);
+        }
+        rebuilt.merge(&mut batch, &mut |_| {});
+        let [before, after] = [&original, &rebuilt].map(Index::memory_bytes);
+        assert!(after <= before, "{after} bytes instead of {before}");
+    }
+}
+
+#[test]
 fn new_key_stays_within_growth_bound() {
     for clustering in [Clustering::Uniform, Clustering::HashTag] {
         let mut rng = Rng::with_seed(9);
