@@ -191,10 +191,10 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
             _ => None,
         };
         let status = SlotStatus {
-            snapshot_cut: Default::default(),
             leadership: leadership(source),
             pending: version(source, wall),
             is_reserved: source.one_in(8),
+            ..SlotStatus::default()
         };
         let context = Context {
             slot_status: &|_| status,

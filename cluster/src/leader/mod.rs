@@ -35,10 +35,13 @@
 //! - **P1.** A plain write at a majority or more needs the acknowledgement of a serving leader and
 //!   of a majority that has promised its term, unless the slot has never had a leader.
 //! - **P2.** A replica rejects a plain write below the key's version in its open batch.
+//! - **P3.** A deletion that finds nothing on any replica leaves no tombstone. Instead, each replica rejects
+//!   the slot's plain writes that are older than it by more than the allowed drift.
 //! - **R1.** A leader answers reads after a quorum has confirmed its term, or under a lease.
 //! - **R2.** Plain writes that were read but not replaced are *witnesses*. They are part of the
 //!   batch, or are stored by the quorum that confirms the term.
 //! - **R3.** A plain read goes to the leader if an open batch is newer than every record it found.
+//!   If it must see a write that P1 does not cover, it waits until that batch is settled instead.
 //!
 //! # Forwarding
 //!

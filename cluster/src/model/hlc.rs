@@ -41,6 +41,11 @@ impl HybridClock {
         Self { node, latest: resume_after, drift_max }
     }
 
+    /// Returns the largest difference between clocks that is tolerated.
+    pub(crate) const fn drift_max(&self) -> Duration {
+        self.drift_max
+    }
+
     /// Issues the next version, given the wall clock.
     #[inline]
     pub fn tick(&mut self, wall: WallTime) -> Version {

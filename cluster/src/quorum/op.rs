@@ -138,6 +138,11 @@ pub enum OpError {
 }
 
 impl OpError {
+    /// Returns true if the replicas or their leader were too slow.
+    pub const fn is_timeout(self) -> bool {
+        matches!(self, Self::TimedOut { .. } | Self::NoLeader | Self::Refused(Reason::Frozen))
+    }
+
     /// Returns true if the memory or the disks of the replicas are full.
     pub const fn is_lack_of_space(self) -> bool {
         matches!(self, Self::Refused(Reason::DiskFull | Reason::OutOfMemory))
@@ -351,6 +356,11 @@ impl Targets {
             current: majority(self.current_count),
             next: majority(self.next_mask.count_ones() as usize),
         }
+    }
+
+    /// Returns the number of replicas, without those to which the slot is migrating.
+    pub(super) const fn current_count(&self) -> usize {
+        self.current_count
     }
 
     /// Returns the replicas whose reply or retry is outstanding.

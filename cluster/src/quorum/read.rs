@@ -226,15 +226,27 @@ impl QuorumRead {
     }
 
     /// Returns true if the slot's leader would find the newest record that this read must see.
-    pub(super) fn is_visible_to_leader(&self, majority: JointQuorum) -> bool {
-        let count = self.replies.iter().filter(|it| it.1 == self.rank.version).count();
-        self.quorum.current <= majority.current || count >= majority.current + majority.next
+    ///
+    /// A leader sees only the plain writes that have waited for a majority (P1). It may lack any other,
+    /// however many replicas have that. `write_quorum` is that of a write at [`Level::Quorum`].
+    pub(super) fn is_visible_to_leader(&self, write_quorum: JointQuorum) -> bool {
+        let majority = self.targets.majority().current;
+        let meets_minority = self.quorum.current + (majority - 1) > self.targets.current_count();
+        let needs_only_majorities = self.meta.level == Level::Quorum
+            && self.quorum.current <= majority
+            && write_quorum.current >= majority;
+        let version = self.rank.version;
+        !meets_minority
+            || needs_only_majorities
+            || version == Version::ZERO
+            || version.is_from_leader()
+            || self.replies.iter().filter(|it| it.1 == version).count() == self.targets.nodes.len()
     }
 
-    /// Starts over after [`ReadProgress::Long`], without a limit on the length.
-    pub(super) fn require_long_value(&mut self) {
+    /// Starts over after [`ReadProgress::InDoubt`] or [`ReadProgress::Long`].
+    pub(super) fn reopen(&mut self) {
         self.restart();
-        (self.is_decided, self.needs_long_value) = (false, true);
+        (self.is_decided, self.pending) = (false, Version::ZERO);
     }
 
     /// Fails the read at its deadline.

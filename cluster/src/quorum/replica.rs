@@ -122,6 +122,9 @@ pub struct SlotStatus {
     pub is_reserved: bool,
     /// The cut of this node's latest snapshot, or zero.
     pub snapshot_cut: Timestamp,
+    /// When this replica last confirmed that a deletion in the slot had found nothing (P3). That need
+    /// not be durable, because no message outlasts a restart.
+    pub absence_confirmed_at: WallTime,
 }
 
 impl SlotStatus {
@@ -297,6 +300,13 @@ fn write(
     let bound = pending.max(store.flush_cutoff());
     if mutation.version < pending || mutation.version <= store.flush_cutoff() {
         return Ok(Response::preempted(id, bound));
+    }
+    // The clock may have been corrected since. The margin keeps frequent deletions from starving writes.
+    let deleted_at = status.absence_confirmed_at.min(context.wall);
+    if mutation.version.timestamp.wall() + clock.drift_max() < deleted_at {
+        probe!(true, "a write arrives after a later deletion");
+        let timestamp = Timestamp::from_wall(deleted_at);
+        return Ok(Response::preempted(id, Version { timestamp, ..Version::ZERO }));
     }
     let (replaced, hold, record) = match store.apply(token, mutation)? {
         Applied::Won { replaced } => (replaced, Hold::Appended, None),

@@ -328,7 +328,11 @@ impl<H: Host> SlotDriver<'_, H> {
         self.raise_promise(term);
         let mut has_value = false;
         for key in absent.iter() {
-            has_value |= self.host.has_value(self.checked_token(key)?, key)?;
+            let token = self.checked_token(key)?;
+            has_value |= self.host.has_value(token, key)?;
+            let state =
+                if self.is_shared { self.slots.state_mut(token.slot()) } else { &mut *self.state };
+            state.absence_confirmed_at = self.now.wall;
         }
         let duration = self.node.config.drift_max;
         // The leader needs no grant from itself: a higher promise ends its term at once.

@@ -253,8 +253,10 @@ impl Coordinator {
             ReadProgress::Pending => return,
             ReadProgress::Decided(record) => self.report_record(now, id, record),
             ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
-            ReadProgress::Long if self.read_long_value(now, id) => return,
             ReadProgress::InDoubt | ReadProgress::Long => {
+                if self.repeat_read(now, id, &progress) {
+                    return;
+                }
                 self.stats.slow_reads += 1;
                 self.outputs.push_back(CoordinatorOutput::InDoubt(id));
             }
@@ -262,20 +264,29 @@ impl Coordinator {
         self.finish_read(now, id);
     }
 
-    /// Asks the replicas for a long value if no leader can supply it. Returns false if one can.
+    /// Repeats a read for which a leader might lack the record: at once for a long value, and otherwise
+    /// until the open batch is settled. Returns false if the leader should answer instead.
     #[cold]
-    fn read_long_value(&mut self, now: Now, id: OpId) -> bool {
+    fn repeat_read(&mut self, now: Now, id: OpId, progress: &ReadProgress) -> bool {
         let policy = self.policy();
         let (Some(view), Some(OpState::Read(read))) = (&self.view, self.ops.get_mut(id)) else {
             return false;
         };
         let set = view.placement.replica_set(read.meta.token);
         let majority = JointQuorum::for_write(Level::Linearizable, set, policy);
-        if check_quorum(view, set, majority).is_ok() && read.is_visible_to_leader(majority) {
+        let is_long = matches!(progress, ReadProgress::Long);
+        if read.is_visible_to_leader(JointQuorum::for_write(Level::Quorum, set, policy))
+            && (!is_long || check_quorum(view, set, majority).is_ok())
+        {
             return false;
         }
-        read.require_long_value();
-        self.send(now, id);
+        read.reopen();
+        if is_long {
+            read.needs_long_value = true;
+            self.send(now, id);
+        } else {
+            self.retries.schedule(now.at + RETRY_DELAY, id);
+        }
         true
     }
 

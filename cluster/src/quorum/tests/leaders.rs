@@ -92,6 +92,25 @@ fn read_below_open_batch_is_in_doubt() {
     }
 }
 
+/// A write at `one` is on two replicas, and the third may be the leader.
+#[test]
+fn read_at_all_avoids_a_lagging_leader() {
+    let (old, new) = (record(b"k", b"old", 4), record(b"k", b"new", 6));
+    let open_batch = ReplyKind::Found { pending: record(b"k", b"v", 7).version };
+    let long_value = ReplyKind::Long { pending: crate::Version::ZERO };
+    for first_reply in [open_batch, long_value] {
+        let mut script = Script::new(3);
+        let op = script.begin(b"k", Level::All, OpKind::Read);
+        for reply in [first_reply, found()] {
+            assert_eq!(script.results.get(&op), None);
+            script.reply_majority(reply, Some(&new));
+            script.reply(3, found(), Some(&old));
+            script.run_for(Duration::from_millis(50));
+        }
+        assert_eq!(script.results[&op], text("new"));
+    }
+}
+
 #[test]
 fn await_polls_replicas_that_lack_the_version() {
     let (mut script, new) = (Script::new(3), record(b"k", b"new", 7));

@@ -155,6 +155,8 @@ pub(super) struct SlotState<R: Request> {
     pub(super) accepted_at: Instant,
     /// When this replica last noticed that it had missed a batch.
     pub(super) lagged_at: Instant,
+    /// See [`SlotStatus::absence_confirmed_at`].
+    pub(super) absence_confirmed_at: WallTime,
     /// True if the head differs from its copy in the write-ahead log.
     pub(super) is_dirty: bool,
     /// The promised leader keeps the slot until then, even if it is not the preferred one.
@@ -180,6 +182,7 @@ impl<R: Request> Default for SlotState<R> {
             loose: None,
             accepted_at: Instant::ZERO,
             lagged_at: Instant::ZERO,
+            absence_confirmed_at: WallTime::EPOCH,
             is_dirty: false,
             tenure_ends_at: Instant::ZERO,
             contest: Contest::default(),
@@ -591,6 +594,11 @@ impl<R: Request> Slots<R> {
         work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 
+    /// Returns this core's first request for each slot or cohort that has any, in linear time.
+    pub fn first_requests(&self) -> impl Iterator<Item = &R> {
+        self.active.iter().filter_map(|slot| self.get(slot)?.work.as_ref()?.origin.requests.front())
+    }
+
     /// Returns the number of slots that have work in flight. One in a shared group counts half.
     pub const fn active_count(&self) -> usize {
         self.active.count + self.sharing.slot_count / 2
@@ -625,7 +633,8 @@ impl<R: Request> Slots<R> {
     /// Returns what a plain request for `token` must know about its slot.
     #[inline]
     pub fn status(&self, view: &View, token: Token) -> SlotStatus {
-        let Some(SlotState { head, leader, work, sharing, .. }) = self.get(token.slot()) else {
+        let Some(state @ SlotState { head, leader, work, sharing, .. }) = self.get(token.slot())
+        else {
             return SlotStatus::default();
         };
         let term = head.promised;
@@ -650,6 +659,7 @@ impl<R: Request> Slots<R> {
             pending: head.pending_version(token).max(shared),
             is_reserved,
             snapshot_cut: self.snapshot_cut,
+            absence_confirmed_at: state.absence_confirmed_at,
         }
     }
 }
