@@ -188,6 +188,7 @@ impl Handle {
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(describe_stalls(&cores));
+        health.degraded.extend(describe_timeouts(&cores));
         health.degraded.extend(describe_damage(&cores));
         health.degraded.extend(Snapshots::of(self.node()).problems());
         health.degraded.extend(fullness_reason);
@@ -401,6 +402,12 @@ fn describe_stalls(cores: &[CoreHealth]) -> impl Iterator<Item = String> {
             awaited.name()
         ))
     })
+}
+
+fn describe_timeouts(cores: &[CoreHealth]) -> Option<String> {
+    let longest = cores.iter().filter_map(|core| core.stalls.timing_out_for).max()?;
+    let longest = humantime::format_duration(Duration::from_secs(longest.as_secs()));
+    Some(format!("requests have been timing out for {longest}; check the members' disks and links"))
 }
 
 fn core_health(state: &mut CoreState) -> CoreHealth {

@@ -5,11 +5,14 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 
 use super::Core;
+use crate::replication::Replication;
 use crate::wait::Wait;
 
 /// Work that has made no progress for this long is reported.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A series of timeouts ends when there has been none for this long, in addition to the request timeout.
+const TIMEOUT_GAP: Duration = Duration::from_secs(3);
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,6 +26,8 @@ pub enum Awaited {
     Capacity,
     /// The part of a transaction on another core.
     Core,
+    /// The leader of its slot, in a cluster.
+    Leader,
 }
 
 impl Awaited {
@@ -46,6 +51,7 @@ impl Awaited {
             Self::Lock => "a lock",
             Self::Capacity => "memory or a permit",
             Self::Core => "another core",
+            Self::Leader => "the leader of its slot",
         }
     }
 }
@@ -82,11 +88,15 @@ impl StallTimer {
 pub struct Stalls {
     /// The work that has waited longest.
     pub oldest: Option<StuckWork>,
-    /// The number of queues and transactions that are stuck.
+    /// The number of queues, transactions and slots that are stuck.
     pub count: usize,
     /// True if the core may be why requests wait, and needs only time: a task has run within ten seconds,
-    /// or the disk is slow. If work is stuck and this is false on all cores, the node is deadlocked.
+    /// or the disk or a leader is slow. If work is stuck and this is false on all cores, the node is
+    /// deadlocked.
     pub is_working: bool,
+    /// For how long requests have kept timing out in a cluster, if that is at least ten seconds. None of
+    /// them waits long enough to count as stuck.
+    pub timing_out_for: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -94,6 +104,7 @@ pub(super) struct StallWatch {
     next_check_at: Instant,
     task_step_count: u64,
     tasks: StallTimer,
+    timeouts: StallTimer,
     latest: Stalls,
 }
 
@@ -110,7 +121,7 @@ impl Core {
         }
     }
 
-    /// Takes linear time in the number of queues and transactions.
+    /// Takes linear time in the number of queues, transactions and busy slots.
     #[cold]
     fn check_stalls(&mut self, now: Instant) {
         let watch = &mut self.stall_watch;
@@ -120,14 +131,33 @@ impl Core {
             watch.task_step_count = task_step_count;
             watch.tasks.on_progress();
         }
-        let stuck: Vec<_> = self.disk_queue.stuck(now).chain(self.branches.stuck(now)).collect();
+        let mut stuck: Vec<_> = self.disk_queue.stuck(now).collect();
+        stuck.extend(self.branches.stuck(now));
+        stuck.extend(self.replication.iter().flat_map(|it| stuck_at_leaders(it, now)));
         let oldest = stuck.iter().copied().max_by_key(|it| it.waited);
         if let (None, Some(StuckWork { name, awaited, waited })) = (watch.latest.oldest, oldest) {
             let awaited = awaited.name();
             tracing::warn!(core = self.id, name, awaited, ?waited, "a request makes no progress");
         }
-        let is_working =
-            watch.tasks.check(now).is_none() || stuck.iter().any(|it| it.awaited == Awaited::Disk);
-        watch.latest = Stalls { oldest, count: stuck.len(), is_working };
+        let is_working = watch.tasks.check(now).is_none()
+            || stuck.iter().any(|it| matches!(it.awaited, Awaited::Disk | Awaited::Leader));
+        let last_timeout = self.replication.as_ref().and_then(|replication| {
+            let gap = TIMEOUT_GAP + replication.request_timeout();
+            replication.timed_out_at.filter(|at| now < *at + gap)
+        });
+        if last_timeout.is_none() {
+            watch.timeouts.on_progress();
+        }
+        let timing_out_for = last_timeout.and_then(|at| watch.timeouts.check(at));
+        watch.latest = Stalls { oldest, count: stuck.len(), is_working, timing_out_for };
     }
+}
+
+/// Only a reply counts as progress. Leaders also report the steps of elections and of executions that
+/// start over, which can keep a request from timing out although it never completes.
+fn stuck_at_leaders(replication: &Replication, now: Instant) -> impl Iterator<Item = StuckWork> {
+    replication.first_slot_requests().filter_map(move |(name, arrived_at)| {
+        let waited = now.saturating_since(arrived_at);
+        (waited >= STALL_THRESHOLD).then_some(StuckWork { name, awaited: Awaited::Leader, waited })
+    })
 }

@@ -300,6 +300,11 @@ impl Replication {
             Err(error::Outcome::Unknown) => SpanOutcome::Unknown,
         };
         self.traces.end(now.at, SpanPart::Operation(op), outcome);
+        if let Err(Error::NotApplied { why } | Error::Unknown { why }) = &result
+            && why.is_timeout()
+        {
+            self.timed_out_at = Some(now.at);
+        }
         if let Some(key) = request.ordering_key()
             && let Some(held) = self.order.finish(key, path)
         {

@@ -30,16 +30,16 @@ use crate::resp::Value;
 use crate::shard::eviction::Victim;
 use crate::shard::{Shard, Shards};
 
-/// Maximum number of evictions that a shard starts per event loop iteration.
-const START_COUNT_MAX: usize = 1_024;
 /// Evictions may use the core's limit of operations divided by this.
 const OP_COUNT_DIVISOR: usize = 4;
 /// A victim that is still stored after its request has ended counts as in flight for this long. The
 /// request has failed, or this replica lags.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// On disk, an eviction may need an election and several syncs, and thousands at once would make
-/// leaders time out. Their number grows from this minimum while they meet the latency target.
-const WINDOW_MIN: usize = 16;
+/// An eviction may need an election, and on disk several syncs, so thousands at once would make
+/// leaders time out. Their number grows from these minimums while they meet the latency target.
+const DISK_WINDOW_MIN: usize = 16;
+const MEMORY_WINDOW_MIN: usize = 512;
+const WINDOW_GROWTH_MAX: usize = 1_024;
 const LATENCY_TARGET: Duration = Duration::from_millis(100);
 /// Reads are reported after this time, or once a shard has this many.
 const REPORT_DELAY: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ impl Results {
 pub(super) struct Evictor {
     /// Their start times.
     tokens: FxHashMap<Token, Instant>,
-    /// How many more than [`WINDOW_MIN`] a store on disk may have.
+    /// How many more than the minimum may be in flight.
     window: usize,
     /// Their bytes, by shard.
     bytes: BTreeMap<u16, u64>,
@@ -82,7 +82,7 @@ impl Evictor {
         for (victim, has_removed) in self.results.lock().drain(..) {
             let shard = shards.by_token(victim.token);
             self.window = if now <= self.tokens[&victim.token] + LATENCY_TARGET {
-                (self.window + 1).min(START_COUNT_MAX)
+                (self.window + 1).min(WINDOW_GROWTH_MAX)
             } else {
                 self.window.saturating_sub(1)
             };
@@ -127,11 +127,14 @@ impl Replication {
         let Some(view) = self.coordinator.view().filter(|_| !self.is_draining) else { return };
         let replica_count = view.placement.replicas(shard.range().first()).len().max(1);
         let share = shard.excess_bytes().div_ceil(replica_count as u64);
+        // In memory, evictions must keep up with the clients' writes, which need half the round trips.
+        let client_count = self.request_count().saturating_sub(self.evictor.tokens.len());
+        let window_min =
+            if shard.has_log() { DISK_WINDOW_MIN } else { MEMORY_WINDOW_MIN + 2 * client_count };
         let Evictor { tokens, bytes, results, window, .. } = &mut self.evictor;
         let bytes = bytes.entry(shard.index()).or_default();
         // Each shard can start one, even if the others have filled the window.
-        let window = (WINDOW_MIN + *window).max(tokens.len() + usize::from(*bytes == 0));
-        let count_max = if shard.has_log() { window } else { tokens.len() + START_COUNT_MAX };
+        let count_max = (window_min + *window).max(tokens.len() + usize::from(*bytes == 0));
         let count_max = count_max.min(self.config.op_count_max / OP_COUNT_DIVISOR);
         while *bytes < share
             && tokens.len() < count_max

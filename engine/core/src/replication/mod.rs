@@ -184,6 +184,8 @@ pub struct Replication {
     traces: Tracer,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: LookupStats,
+    /// When a request last failed because its replicas or their leader were too slow.
+    pub(crate) timed_out_at: Option<Instant>,
     /// Memory charged for requests that are waiting.
     account: Account,
     outputs: VecDeque<ReplicationOutput>,
@@ -245,6 +247,7 @@ impl Replication {
             local_replies: VecDeque::new(),
             traces: Tracer::default(),
             lookups: LookupStats::default(),
+            timed_out_at: None,
             account,
             outputs: VecDeque::new(),
             completed: VecDeque::new(),
@@ -291,6 +294,10 @@ impl Replication {
             let millis = self.coordinator.base_round_trip().as_millis() as usize;
             load >= (LOAD_MAX + LOAD_PER_MILLISECOND * millis).min(self.config.op_count_max / 2)
         }
+    }
+
+    pub(crate) const fn request_timeout(&self) -> Duration {
+        self.config.request_timeout
     }
 
     /// Sets how long a request may wait without a sign of progress.

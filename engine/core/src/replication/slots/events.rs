@@ -41,6 +41,11 @@ impl Replication {
         self.slots.unsettled().all(|head| head.unsettled_since() > Some(time))
     }
 
+    /// Returns the name and arrival time of the first request that waits for each slot's leader.
+    pub(crate) fn first_slot_requests(&self) -> impl Iterator<Item = (&'static str, Instant)> {
+        self.slots.first_requests().map(|first| (first.request.name(), first.arrived_at))
+    }
+
     /// Keeps later writes from displacing parts of the batches up to the `cut` of a snapshot.
     pub const fn announce_cut(&mut self, cut: Timestamp) {
         self.slots.snapshot_cut = cut;

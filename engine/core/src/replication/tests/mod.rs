@@ -1,5 +1,7 @@
 //! Counts the allocations and messages of requests on three nodes. Faults are covered in `tests/sim`.
 
+mod progress;
+
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -676,24 +678,4 @@ fn long_reply_of_a_write_is_stored_apart() {
         );
         assert_eq!(trio.call(&format!("GET {tag}4")), "$-1");
     }
-}
-
-#[test]
-fn leader_announces_reading_a_long_value() {
-    let mut trio = Trio::new();
-    (1..=3).for_each(|node| trio.store(node, Some(&vec![0; 20 << 20])));
-    trio.call("INCR {k}a");
-    let token = token_key().token(b"k");
-    let leader = trio.cores.iter().position(|it| it.replication.as_ref().unwrap().leads(token));
-    let origin = (leader.unwrap() + 1) % 3;
-    let (command, args) = parse("STRLEN k");
-    let header = RequestHeader { level: Level::Linearizable, ..header(command, b"k") };
-    let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-    trio.cores[origin].forward_or_queue(header, &args, reply_to);
-    // The leader is silent from its second iteration on.
-    trio.advance(1);
-    trio.frozen = Some(origin as u16 + 1);
-    (0..15).for_each(|_| trio.advance(100));
-    let origin = trio.cores[origin].replication.as_ref().unwrap();
-    assert_eq!((origin.hosts.request_count, origin.coordinator.stats().retries), (1, 0));
 }
