@@ -198,7 +198,7 @@ fn contention_causes_no_errors() {
 /// Injects a fault into the first of the given nodes.
 type Fault = fn(&mut World, &[usize]);
 
-const FAULTS: [(&str, Fault); 10] = [
+const FAULTS: [(&str, Fault); 11] = [
     ("killed", |world, nodes| world.kill_process(nodes[0])),
     ("frozen", |world, nodes| world.nodes[nodes[0]].is_paused = true),
     ("isolated", |world, nodes| drop(world.isolate(&nodes[..1]))),
@@ -212,6 +212,7 @@ const FAULTS: [(&str, Fault); 10] = [
     ("slow", |world, nodes| world.network.stalls[nodes[0]] = Duration::from_millis(400)),
     ("clock behind", |world, nodes| world.nodes[nodes[0]].clock_offset_ms = -60_000),
     ("clock ahead", |world, nodes| world.nodes[nodes[0]].clock_offset_ms = 60_000),
+    ("hung disk", |world, nodes| world.hang_disks(nodes[0])),
     ("full", |world, nodes| {
         world.process_mut(nodes[0]).stores_mut()[0].1.set_memory_limit(Some(1), Eviction::Refuse);
     }),
@@ -359,6 +360,38 @@ fn deletion_supersedes_a_write_on_a_minority() {
     world.heal_partition(&cuts);
     world.run_for(Duration::from_secs(10));
     assert!(!world.has_value(isolated, Level::All));
+}
+
+#[test]
+fn p3_deletion_supersedes_a_write_in_flight() {
+    for shared_load_min in [0, 8] {
+        let delay = Duration::from_millis(1);
+        let mut world = sharing_cluster(3, Backend::Memory, delay, false, shared_load_min);
+        let [leader, _, origin] = world.replicas_of(COUNTER)[..] else { panic!() };
+        assert!(!world.has_value(leader, Level::Linearizable));
+        // The origin's own replica rejects the write, and the network keeps its other copies.
+        world.process_mut(origin).stores_mut()[0].1.set_memory_limit(Some(1), Eviction::Refuse);
+        let write = world.begin(origin, COUNTER, OpKind::Write, Level::Quorum);
+        world.run_for(delay / 2);
+        let mut delayed = Vec::new();
+        for (conn, link) in &world.network.links {
+            let frames = link.lanes[REQUESTS].frames.iter();
+            delayed.extend(frames.map(|sent| (*conn, sent.frame.messages.clone())));
+        }
+        (0..3).for_each(|node| world.break_links(origin, node, Duration::ZERO));
+        world.run_for(Duration::from_secs(3));
+        world.process_mut(origin).stores_mut()[0].1.set_memory_limit(None, Eviction::Refuse);
+        assert_eq!(world.history.operations[write].outcome, OpOutcome::Unknown);
+        assert!(!world.has_value(leader, Level::All));
+        world.latency(leader, OpKind::Delete, Level::Quorum);
+        let _ = gridkv_cluster::probe::take();
+        for (conn, messages) in delayed {
+            world.send_frame(conn, REQUESTS, world.node_now(origin), Frame { messages });
+        }
+        world.run_for(delay * 5);
+        assert!(!world.has_value(leader, Level::All));
+        assert_eq!(gridkv_cluster::probe::take()["a write arrives after a later deletion"], 2);
+    }
 }
 
 #[test]

@@ -111,6 +111,8 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 /// Like [`run`], but applies a reduction to the run.
 pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<RunSummary, Failure> {
     run_once(seed, reduction, None).map_err(|reason| {
+        // Shrinking can take minutes.
+        eprint_line(&format!("seed {seed:#x} failed; looking for a smaller run"));
         let rerun = |reduction: &Reduction| run_once(seed, reduction, None).err();
         let minimal = shrink::shrink(seed, reduction, &reason, rerun);
         let log = log_path(seed);

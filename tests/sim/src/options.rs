@@ -11,6 +11,9 @@ use gridkv_storage::Durability;
 pub use crate::world::mail::Options as Mail;
 use crate::world::stream::stream;
 
+/// Lower seeds have no shortages, because many mutants depend on their events.
+pub(crate) const FIRST_SHORTAGE_SEED: u64 = 48;
+
 /// The storage backend of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
@@ -52,6 +55,8 @@ pub struct Faults {
     pub disk: MeanInterval,
     /// A disk is slow for a while.
     pub slow_disk: MeanInterval,
+    /// A disk hangs, or a node's memory is full, for a while.
+    pub shortage: MeanInterval,
     /// All data is removed (a flush).
     pub flush: MeanInterval,
     /// A member leaves or dies permanently, and another one joins.
@@ -130,6 +135,8 @@ pub struct Options {
     pub has_epilogue: bool,
     /// If set, the workload targets rare interleavings.
     pub is_targeted: bool,
+    /// If set, the only faults are shortages and slow disks.
+    pub has_only_shortages: bool,
     /// If set, nodes start with the previous protocol version and are upgraded at later restarts.
     pub has_upgrades: bool,
     /// If set, nodes often restart with a different address.
@@ -222,6 +229,7 @@ impl Options {
             tests_majority: stream(seed, "majority").u8(..3) == 0,
             has_epilogue: false,
             is_targeted: false,
+            has_only_shortages: false,
             has_upgrades: stream(seed, "upgrades").u8(..4) == 0,
             has_address_changes: false,
             has_zones: false,
@@ -287,6 +295,24 @@ impl Options {
         self.draw_address_changes();
         self.draw_leases();
         self.has_zones = stream(self.seed, "zones").u8(..3) == 0;
+        self.draw_shortages();
+    }
+
+    /// Enables shortages in half of the runs. A third of those have neither other faults nor periodic
+    /// repair, which would both hide a replica that does not fetch the writes that it has dropped.
+    fn draw_shortages(&mut self) {
+        let rng = &mut stream(self.seed, "shortages");
+        if self.seed < FIRST_SHORTAGE_SEED || self.faults.rollback.is_some() || rng.bool() {
+            return;
+        }
+        self.has_only_shortages = rng.u8(..3) == 0 && !self.has_epilogue;
+        if self.has_only_shortages {
+            self.faults = Faults { slow_disk: self.faults.slow_disk, ..Faults::default() };
+            self.repair_interval = Duration::from_secs(600);
+            self.persist_failure_percent = 0;
+            self.tests_majority = false;
+        }
+        self.faults.shortage = Some(self.fault_duration / rng.u32(2..10));
     }
 
     /// Enables read leases in a third of the runs. If wall clocks are inaccurate, monotonic clocks

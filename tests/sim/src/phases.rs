@@ -56,6 +56,7 @@ impl World {
         self.run_for(Duration::from_secs(3));
         self.clients.is_enabled = false;
         self.wait_until_healthy();
+        properties::replicas_catch_up_after_shortages(self);
         self.run_epilogue();
         self.back_up();
         self.inject_bit_rot();

@@ -12,6 +12,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use crate::options::{FIRST_SHORTAGE_SEED, Options};
 use crate::report::Report;
 use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, standalone};
 
@@ -19,6 +20,7 @@ use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, 
 const FIXED_COUNT: u64 = 48;
 const STANDALONE_COUNT: u64 = 250;
 const SCHEDULE_COUNT: u64 = 501;
+const SHORTAGE_COUNT: usize = 16;
 const BACKLOG_COUNT: u64 = 6;
 /// A node with a fast clock creates a collection through another leader, just before a flush.
 const FAST_ORIGIN_SEED: u64 = 0x252;
@@ -102,6 +104,17 @@ fn guarantees_hold_under_all_faults() {
     }
     eprint_line(&format!("{count} seeds\n{report}"));
     assert_coverage(&report, count);
+}
+
+#[test]
+#[ignore = "slow"]
+fn guarantees_hold_under_shortages() {
+    let has_shortages = |seed: &u64| Options::from_seed(*seed).faults.shortage.is_some();
+    let seeds = (FIRST_SHORTAGE_SEED..).filter(has_shortages).take(SHORTAGE_COUNT);
+    let (report, _) = run_all(run, seeds);
+    for name in ["shortages: hung disk", "shortages: memory", "checked: keys after shortages"] {
+        assert!(report.sum(name) > 0, "none of {name}:\n{report}");
+    }
 }
 
 #[test]

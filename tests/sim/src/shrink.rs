@@ -29,6 +29,7 @@ const FEATURES: &[(&str, Disable)] = &[
     ("wildjump", |it| it.faults.wild_jump = None),
     ("disk", |it| it.faults.disk = None),
     ("slowdisk", |it| it.faults.slow_disk = None),
+    ("shortage", |it| it.faults.shortage = None),
     ("flush", |it| it.faults.flush = None),
     ("expiry", |it| it.has_expiry = false),
     ("held", |it| it.network.delayed_permille = 0),

@@ -54,6 +54,8 @@ pub struct Faults {
     pub read_failure: f64,
     /// An operation takes hundreds of polls.
     pub slow_operation: f64,
+    /// Polling completes no operation. A caller that blocks is still served.
+    pub is_hung: bool,
     /// Maximum total size of all files, in bytes. Exceeding it fails with `ENOSPC`.
     pub capacity_bytes: Option<u64>,
     /// Simulates copy-on-write, as on btrfs: overwrites need new blocks, and fail with `ENOSPC` on
@@ -68,6 +70,7 @@ impl Faults {
         write_failure: 0.0,
         read_failure: 0.0,
         slow_operation: 0.0,
+        is_hung: false,
         capacity_bytes: None,
         is_copy_on_write: false,
     };

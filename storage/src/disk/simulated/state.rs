@@ -146,7 +146,7 @@ impl DiskState {
             if self.in_flight.is_empty() {
                 return Err(io::Error::other("cannot wait for I/O: no operation is in flight"));
             }
-            self.tick();
+            self.advance();
         }
         Ok(())
     }
@@ -233,11 +233,15 @@ impl DiskState {
         self.power_lost_at.is_some_and(|from| self.now >= from)
     }
 
-    /// Advances time by one poll, and completes the operations that are due.
+    /// Advances time by one poll, unless the disk is hung or has lost power.
     pub(super) fn tick(&mut self) {
-        if self.is_power_lost() {
-            return;
+        if !self.is_power_lost() && !self.faults.is_hung {
+            self.advance();
         }
+    }
+
+    /// Advances time by one poll, and completes the operations that are due.
+    fn advance(&mut self) {
         self.now += 1;
         while let Some(entry) = self.in_flight.first_entry() {
             if entry.key().completes_at > self.now {

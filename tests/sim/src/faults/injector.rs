@@ -42,10 +42,11 @@ pub(crate) enum Fault {
     PowerCut,
     Missed,
     Backup,
+    Shortage,
 }
 
 impl Fault {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Crash,
         Self::Erase,
         Self::Bounce,
@@ -66,6 +67,7 @@ impl Fault {
         Self::PowerCut,
         Self::Missed,
         Self::Backup,
+        Self::Shortage,
     ];
 
     const fn interval(self, faults: &Faults) -> MeanInterval {
@@ -90,6 +92,7 @@ impl Fault {
             Self::PowerCut => faults.power_cut,
             Self::Missed => faults.missed_writes,
             Self::Backup => faults.backup,
+            Self::Shortage => faults.shortage,
         }
     }
 }
@@ -106,6 +109,7 @@ pub(crate) enum Heal {
     Deaf(usize),
     Clock(usize),
     Disk(usize),
+    Memory(usize),
     /// A node whose WAL has failed is restarted.
     FailedWal(usize, u64),
     /// A node is rolled back to an older copy of its disks.
@@ -263,6 +267,7 @@ impl World {
                 self.isolate_peer_before_loss(node);
             }
             Fault::Backup => return self.start_backup(),
+            Fault::Shortage if is_up => self.start_shortage(node),
             _ => return false,
         }
         true
@@ -515,6 +520,7 @@ impl World {
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
             Heal::Disk(node) => self.nodes[node].clear_disk_faults(),
+            Heal::Memory(node) => self.restore_memory(node),
             // The node has restarted in the meantime.
             Heal::FailedWal(node, run) if self.nodes[node].run != run => {}
             Heal::FailedWal(node, run) => {
@@ -554,6 +560,9 @@ impl World {
         host.clear_disk_faults();
         if host.process.is_none() {
             self.schedule_start(node, 500);
+        }
+        if self.options.faults.shortage.is_some() {
+            self.restore_memory(node);
         }
         self.dispatch(Event::Resume(node));
     }

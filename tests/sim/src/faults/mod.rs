@@ -5,4 +5,5 @@ pub(crate) mod injector;
 pub(crate) mod loss_tracker;
 pub(crate) mod membership;
 mod rollback;
+mod shortages;
 mod timed_faults;

@@ -90,8 +90,11 @@ fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
     }
     // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.
     let is_plain = earlier.kind == OpKind::Write && earlier.level != Level::Linearizable;
-    let is_long_before =
-        earlier.completed_at.is_some_and(|at| at + world.options.drift_max < later.invoked_at);
+    let may_overtake = earlier.is_uncertain()
+        && later.kind == OpKind::Delete
+        && later.old_value.as_ref().and_then(|it| it.exactly()).is_some_and(Option::is_none);
+    let margin = world.options.drift_max * if may_overtake { 2 } else { 1 };
+    let is_long_before = earlier.completed_at.is_some_and(|at| at + margin < later.invoked_at);
     is_plain
         && is_long_before
         && world.options.faults.wild_jump.is_none()

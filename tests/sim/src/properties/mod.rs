@@ -41,7 +41,9 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Version};
 
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
-pub(super) use self::replicas_converge_after_healing::replicas_match_before_reads;
+pub(super) use self::replicas_converge_after_healing::{
+    replicas_catch_up_after_shortages, replicas_match_before_reads,
+};
 pub(super) use self::replicas_keep_acknowledged_writes::{
     replicas_keep_acknowledged_writes, replicas_keep_their_votes,
 };

@@ -24,6 +24,15 @@ pub(crate) fn replicas_match_before_reads(world: &mut World) {
     world.report.add("checked: keys that are equal unread", checked as u64);
 }
 
+/// Checks that replicas have fetched the writes that they dropped, without a periodic repair.
+pub(crate) fn replicas_catch_up_after_shortages(world: &mut World) {
+    if world.options.has_only_shortages {
+        world.run_for(Duration::from_secs(30));
+        let checked = (0..world.options.key_count).filter(|key| compare(world, *key)).count();
+        world.report.add("checked: keys after shortages", checked as u64);
+    }
+}
+
 /// Compares the records on a key's replicas. Returns `false` if the check was skipped, for example
 /// because not all replicas are serving.
 fn compare(world: &mut World, key: usize) -> bool {

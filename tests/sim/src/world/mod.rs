@@ -124,8 +124,9 @@ impl Node {
         self.process.is_some() && !self.is_paused
     }
 
+    /// Returns `true` if a disk is working on an operation.
     pub(super) fn has_disk_io(&self) -> bool {
-        self.disks.iter().any(|disk| disk.in_flight_count() > 0)
+        self.disks.iter().any(|disk| disk.in_flight_count() > 0 && !disk.faults().is_hung)
     }
 
     /// Assigns a new store ID after data loss. The low bits keep the IDs of nodes distinct.

@@ -218,12 +218,12 @@ impl Process {
         self.cores.iter_mut().flat_map(Core::stores_mut).collect()
     }
 
-    /// Makes all later writes newer than `cut`.
     #[cfg(test)]
     pub(crate) fn set_backlog_limit(&mut self, bytes: usize) {
         self.cores.iter_mut().for_each(|core| core.set_backlog_limit(bytes));
     }
 
+    /// Makes all later writes newer than `cut`.
     pub(crate) fn advance_clock_past(&mut self, cut: Timestamp) {
         self.cores.iter_mut().for_each(|core| core.advance_clock_past(cut));
     }
