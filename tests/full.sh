@@ -30,13 +30,16 @@ check_requirements() {
 }
 
 # These are CPU-bound, and run at a low priority while the tests wait.
-lints() {
+background_checks() {
     nice -n 19 cargo xtask lint
     # This example is outside the workspace. With the workspace's lock file it reuses the dependencies that are built.
     cp Cargo.lock engine/examples/custom_backend/
     for task in test run; do
         nice -n 19 cargo "$task" --manifest-path engine/examples/custom_backend/Cargo.toml --target-dir "$target"
     done
+    # The short modes of the nightly jobs that need builds of their own. This fuzz test has no corpus to rewrite.
+    nice -n 19 tests/mutants.sh 86_replica_ignores_its_promise
+    PROFILE=dev CARGO_PROFILE_DEV_CODEGEN_UNITS=1 nice -n 19 tests/fuzz.sh 2 swim_survives_arbitrary_input
 }
 
 step "requirements, formatting and spelling"
@@ -49,8 +52,8 @@ bench/features.sh --check
 step "build"
 "${cargo_test[@]}" --no-run
 
-lints &
-lints=$!
+background_checks &
+background=$!
 
 step "Rust tests"
 SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
@@ -74,13 +77,12 @@ TESTED_SERVER=$server "$target/debug/soak" --fixed --minutes 2 --fault-every 8s 
 TESTED_SERVER=$server "$target/debug/soak" --minutes 0.5 --fault-every 2s --seed 19
 
 # The other steps are the short modes of the other nightly jobs. See .github/CONTRIBUTING.md.
-step "the nightly seeds and mutants, briefly"
+step "the nightly seeds, briefly"
 # With an example, Cargo selects the same features as for the tests, and reuses their libraries.
 cargo build --workspace --profile test --config .cargo/full.toml --example quickstart --bin sim
 for mode in "" --standalone --schedules; do
     "$target/debug/sim" --seed 1 $mode 2>&1 | tail -n 5
 done
-tests/mutants.sh 86_replica_ignores_its_promise
 
 step "Porcupine and the microbenchmarks, briefly"
 cargo xtask histories --phase 1s
@@ -89,5 +91,5 @@ cargo xtask histories --phase 1s
 
 step "black-box tests"
 python3 tests/blackbox "$server"
-wait "$lints"
+wait "$background"
 step "the full tier has passed"

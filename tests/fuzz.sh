@@ -7,13 +7,17 @@
 # branches, `crashes` the inputs that fail, and `log` the output. A test that has a corpus in tests/fuzz/corpus starts
 # from it, and the reduced corpus is written back. No additional toolchain is needed.
 #
-# PACKAGES restricts the packages, and PROFILE selects another Cargo profile.
+# PROFILE selects another Cargo profile.
 set -euo pipefail
 shopt -s nullglob
 cd "$(dirname "$0")/.."
 seconds=${1:?"usage: tests/fuzz.sh SECONDS [NAME]"}
 name=${2:-}
-command -v cargo-bolero >/dev/null || cargo install cargo-bolero --version 0.13.4 --locked
+tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/fuzz/tools")
+PATH=$PATH:$tools/bin
+if ! command -v cargo-bolero >/dev/null; then
+    cargo install --quiet --locked --debug --root "$tools" --no-default-features --features libfuzzer cargo-bolero@0.13.4
+fi
 
 # unpack FILE DIRECTORY
 unpack() {
@@ -63,8 +67,10 @@ fuzz() {
 
 failed=()
 count=0
-for package in ${PACKAGES:-gridkv-cluster gridkv-core gridkv}; do
-    tests=$(cargo test --quiet -p "$package" --lib -- --list | sed -n 's/^\(.*::fuzz_[a-z0-9_]*\): test$/\1/p')
+for entry in gridkv-cluster:cluster gridkv-core:engine/core gridkv:engine; do
+    package=${entry%:*}
+    # Asking Cargo for the list would build each package a second time.
+    tests=$(git -C "${entry#*:}/src" grep -o '^fn fuzz_[a-z0-9_]*' | sed 's|\(/mod\)\?\.rs:fn |::|; s|/|::|g')
     for test in $tests; do
         [[ $test == *"$name"* ]] || continue
         echo "== $test"

@@ -128,9 +128,11 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if !std::thread::panicking()
-            && let Some(engine) = self.engine.take()
-        {
+        let Some(engine) = self.engine.take() else { return };
+        if std::thread::panicking() {
+            // Dropping it waits for the cores. If one is stuck, the test would hang instead of failing.
+            std::mem::forget(engine);
+        } else {
             assert_eq!(engine.shutdown(), Ok(()));
         }
     }

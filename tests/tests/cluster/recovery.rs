@@ -233,6 +233,25 @@ fn damaged_node_counts_only_after_repair() {
 
 #[test]
 #[ignore = "slow"]
+fn peers_report_damage_until_it_is_replaced() {
+    // Without another replica, the damage lasts.
+    let mut cluster = Cluster::start(2, &file_spec("commit").with("--replicas 1"));
+    let keys = numbered_keys(KEY_COUNT);
+    cluster.members[0].connect().set_each(&keys, "payload");
+    cluster.members[1].terminate();
+    damage(&cluster.members[1].data, "payload");
+    cluster.members[1].start();
+    cluster.wait_until_ready();
+    let mut client = cluster.members[0].connect();
+    assert!(keys.iter().any(|key| matches!(client.call(&["GET", key]), Value::Error(_))));
+    let mut status = || cluster.admin(0, &["status"]).stdout;
+    wait_for("the peer reports the damage", || status().contains("it has damaged data"));
+    client.set_each(&keys, "new");
+    wait_for("the damage has ended", || !status().contains("damaged data"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn node_without_a_file_counts_after_repair() {
     check_repair("file", |data| {
         for path in wal_files(data) {
