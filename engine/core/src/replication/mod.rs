@@ -252,6 +252,9 @@ impl Replication {
             outputs: VecDeque::new(),
             completed: VecDeque::new(),
         };
+        // Followers that change one page at the same time must give it different stamps.
+        let mut rng = fastrand::Rng::with_seed(seed);
+        shards.views().for_each(|view| *view.rng() = rng.fork());
         replication.watermarks.has_lost_heads = !replication.load_heads(shards);
         replication
     }

@@ -1,5 +1,6 @@
 //! Counts the allocations and messages of requests on three nodes. Faults are covered in `tests/sim`.
 
+mod pages;
 mod progress;
 
 use std::pin::Pin;

@@ -230,8 +230,8 @@ fn open_collection<'a>(
         return Err(Error::Corrupt);
     }
     let (now, value_bytes_max) = (view.now(), view.value_bytes_max());
-    // The generator repeats its sequence on every node and after a restart.
-    let seed = view.rng().u64(..) ^ now.as_millis() ^ u64::from(view.batch.version.node.0) << 48;
+    // The generator of a standalone node repeats its sequence after a restart.
+    let seed = view.rng().u64(..) ^ now.as_millis();
     pager.stamp = (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32;
     Ok(Collection { source: view, pager, kind, exists, now, expires_at, value_bytes_max })
 }
