@@ -19,6 +19,8 @@
 //! - [`registry`]: looks up storage backends and transports by name
 //! - [`mod@probe`]: coverage counters for the simulator
 
+// cargo-bolero cannot run a test that is ignored.
+#![cfg_attr(test, allow(unexpected_cfgs, reason = "cargo-bolero sets `cfg(fuzzing)`"))]
 #![forbid(unsafe_code)]
 #![cfg_attr(
     not(feature = "membership"),

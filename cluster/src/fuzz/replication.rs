@@ -362,13 +362,13 @@ impl Harness {
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_replica_answers_arbitrary_requests() {
     super::run!(Corpus::None, 150, 1_500, run_arbitrary_requests);
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_coordinator_operations_end_once() {
     super::run!(Corpus::None, 150, 1_500, |source| {
         let mut harness = Harness::new(source);

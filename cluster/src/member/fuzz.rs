@@ -118,7 +118,7 @@ impl Harness {
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_member_survives_arbitrary_input() {
     fuzz::run!(Corpus::None, 400, 1_500, |source| {
         let mut harness = Harness::new(source);

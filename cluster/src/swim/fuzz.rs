@@ -106,7 +106,7 @@ fn run_arbitrary_inputs(source: &mut Source<'_>) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_swim_survives_arbitrary_input() {
     fuzz::run!(Corpus::None, 2_000, 1_500, run_arbitrary_inputs);
 }

@@ -337,7 +337,7 @@ impl Harness {
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_consensus_survives_arbitrary_input() {
     fuzz::run!(Corpus::None, 50, 1_500, |source| {
         let mut harness = Harness::new(source);
@@ -363,7 +363,7 @@ fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[cfg_attr(not(fuzzing), ignore = "slow")]
 fn fuzz_damaged_topology_file_never_panics() {
     fuzz::run!(Corpus::None, 500, 400, |source| {
         let known = Observed::default();
