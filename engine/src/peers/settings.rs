@@ -95,7 +95,7 @@ pub(crate) fn advance(core: &CoreState) {
 }
 
 /// Applies the options in the catalog, and waits briefly until they are in effect.
-pub(super) async fn wait_until_applied(handle: &Handle) {
+pub(crate) async fn wait_until_applied(handle: &Handle) {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |core: &mut CoreState| {
         let (node, deadline) = (Arc::clone(&core.node), Instant::now() + APPLY_TIMEOUT);

@@ -222,3 +222,15 @@ fn application_settings_reach_all_members_durably() {
     start_with_joiner(&mut cluster);
     wait_for_reply(&mut cluster, get, "notify-keyspace-events gE");
 }
+
+/// A background task applies each value once more.
+#[test]
+#[ignore = "slow"]
+fn earlier_setting_does_not_return() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut client = cluster.members[0].connect();
+    for seconds in 1_000..1_300 {
+        client.cmd_ok(&format!("CONFIG SET timeout {seconds}"));
+        assert_eq!(client.cmd_text("CONFIG GET timeout"), format!("timeout {seconds}"));
+    }
+}

@@ -24,9 +24,17 @@ fn observe(mut connect: impl FnMut() -> Client) -> Vec<String> {
         "LOAD",
         "#!lua name=l\nredis.register_function('f', function() redis.call('PING') end)",
     ]);
-    for line in
-        ["FCALL f 0 x", "MULTI", "SET lost 1", "DISCARD", "MULTI", "DEL a", "EXEC", "ECHO end"]
-    {
+    for line in [
+        "FCALL f 0 x",
+        "MULTI",
+        "SET lost 1",
+        "DISCARD",
+        "MULTI",
+        "DEL a",
+        "EXEC",
+        "RESET",
+        "ECHO end",
+    ] {
         client.cmd(line);
     }
     monitored_until(&mut monitor, "end")
@@ -53,6 +61,7 @@ fn monitor_shows_requests_and_script_commands() {
         r#"2 client "MULTI""#,
         r#"2 client "DEL" "a""#,
         r#"2 client "EXEC""#,
+        r#"0 client "RESET""#,
     ];
     for node in Node::of_each_shape() {
         assert_eq!(observe(|| node.connect()), expected);

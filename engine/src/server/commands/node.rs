@@ -199,6 +199,8 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     call.handle.node().server().config_overrides.record(&changes);
     if is_shared {
         settings::record(call.handle.node(), &changes);
+        // Otherwise the background task could restore these values after the next `CONFIG SET`.
+        settings::wait_until_applied(&call.handle).await;
         if persist(&call.handle).await.is_err() || !reconcile(&call.handle, Goal::Commit).await {
             return Err(Failure::text(
                 "UNKNOWN the setting is in effect on this node, but a majority has not stored it",

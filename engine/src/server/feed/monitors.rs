@@ -95,8 +95,12 @@ impl ServerState {
         if command.has(Flag::Admin) {
             return;
         }
-        // As in Valkey, `SELECT` is shown with its new database.
-        let selected = command.has(Flag::Selects).then(|| parse_database(args[1]).ok()).flatten();
+        // As in Valkey, `SELECT` and `RESET` are shown with their new database.
+        let selected = if command.has(Flag::Selects) {
+            parse_database(args[1]).ok()
+        } else {
+            (command.name == "reset").then(Default::default)
+        };
         let database = selected.unwrap_or_else(|| client.next_database());
         let line = line_for(client, database, command, args);
         match &mut client.multi {
