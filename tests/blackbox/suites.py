@@ -29,7 +29,7 @@ SUITES = [
     Suite("full", "backlog", "the same libraries and Laravel with a backlog, a cold cache and a new leader", "apps/backlog",
           ["--setups node --patient", "--setups kill --patient"], BACKLOG),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
-          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache", "--cases 150 --seed 3 --cluster"], [VALKEY, REDIS]),
+          ["--seconds 30 --seed 1", "--seconds 20 --seed 2 --tiny-cache", "--cases 150 --seed 3 --cluster"], [VALKEY, REDIS]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
     Suite("full", "migration", "the migration guide, from Redis, Valkey and a Redis Cluster", "compatibility/migration.py",

@@ -597,6 +597,8 @@ def main():
         for case, protocol in itertools.islice(cases, options.cases):
             if time.monotonic() >= end:
                 break
+            if options.cluster:  # The keys of a numbered database would not share a slot in database 0.
+                case = [["SELECT", str(options.database)] if words == ["SELECT", "0"] else words for words in case]
             servers = [gridkv, redis if collection_cases.needs_redis(case) else valkey]
             if first := find_difference(servers, case, protocol, counts):
                 print(f"first difference: {first!r:.2000}", flush=True)
