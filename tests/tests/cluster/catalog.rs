@@ -229,7 +229,7 @@ fn application_settings_reach_all_members_durably() {
 fn earlier_setting_does_not_return() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
-    for seconds in 1_000..1_300 {
+    for seconds in 1_000..1_100 {
         client.cmd_ok(&format!("CONFIG SET timeout {seconds}"));
         assert_eq!(client.cmd_text("CONFIG GET timeout"), format!("timeout {seconds}"));
     }

@@ -8,6 +8,8 @@
 //!
 //! A deletion reports whether the key existed, so it reads. Plain requests execute as dry runs.
 
+use std::time::Duration;
+
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome, PLAIN_BYTES_MAX};
@@ -66,6 +68,16 @@ impl QueuedRequest {
 }
 
 impl Replication {
+    pub(crate) const fn request_timeout(&self) -> Duration {
+        self.config.request_timeout
+    }
+
+    /// Sets how long a request may wait without a sign of progress.
+    pub fn set_request_timeout(&mut self, timeout: Duration) {
+        self.config.request_timeout = timeout;
+        self.coordinator.set_request_timeout(timeout);
+    }
+
     /// Queues a single-key request from a client of any core of this node.
     #[inline]
     pub(crate) fn enqueue_request(

@@ -299,16 +299,6 @@ impl Replication {
         }
     }
 
-    pub(crate) const fn request_timeout(&self) -> Duration {
-        self.config.request_timeout
-    }
-
-    /// Sets how long a request may wait without a sign of progress.
-    pub fn set_request_timeout(&mut self, timeout: Duration) {
-        self.config.request_timeout = timeout;
-        self.coordinator.set_request_timeout(timeout);
-    }
-
     /// Returns true if a vote is waiting for a write-ahead log.
     pub(crate) fn has_held_votes(&self) -> bool {
         self.slots.outbox.has_held()

@@ -1,4 +1,4 @@
-//! Tests of requests that take long at their leader.
+//! Tests of slow leaders and replicas, and of how they are reported.
 
 use super::*;
 use crate::machine::stalls::Awaited;
@@ -72,4 +72,19 @@ fn evictions_wait_for_slow_leaders() {
     (0..20).for_each(|_| trio.advance(1));
     let count = trio.cores[0].replication.as_ref().unwrap().request_count();
     assert!((1..1_000).contains(&count), "{count} evictions are in flight");
+}
+
+/// The shortage ends before catch-up, whose rejection would have the same effect.
+#[test]
+fn dropped_batch_starts_a_comparison() {
+    let mut trio = Trio::new();
+    let tag = trio.tag([1, 2, 3]);
+    for limit in [None, Some(1), None] {
+        for shard in trio.cores[2].shards.iter_mut() {
+            shard.set_memory_limit(limit, gridkv_storage::Eviction::Refuse);
+        }
+        trio.call(&format!("APPEND {tag} {}", "v".repeat(1_000)));
+    }
+    (0..20).for_each(|_| trio.advance(100));
+    assert_eq!(gridkv_cluster::probe::take().get("dropped writes are fetched"), Some(&1));
 }
