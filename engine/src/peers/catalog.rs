@@ -169,7 +169,7 @@ pub(super) async fn on_delta(handle: &Handle, mut received: Delta) -> io::Result
     let has_settings = received.entries.iter().any(|it| it.kind == Kind::Setting);
     shared.update(|_| std::mem::take(&mut received.entries));
     if has_settings {
-        super::settings::wait_until_applied(handle).await;
+        super::settings::wait_until_applied(handle, Some(super::settings::APPLY_TIMEOUT)).await;
     }
     let delta = shared.lock().catalog.delta(Some(&received));
     persist(handle).await.map(|()| Box::new(delta))

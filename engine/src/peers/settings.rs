@@ -24,7 +24,7 @@ pub(crate) const SHARED_OPTIONS: [&str; 3] =
     ["client_timeout", "keyspace_events", "script_timeout"];
 
 /// How long an exchange of the catalog waits for its settings to take effect. It also renews a lease.
-const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The entry of each of [`SHARED_OPTIONS`].
@@ -86,6 +86,11 @@ fn is_applied(node: &Node) -> bool {
     *AppliedSettings::of(node).values() == wanted
 }
 
+/// Returns true if each of the entries is in effect or has been superseded.
+fn has_applied(node: &Node, wanted: &Entries) -> bool {
+    AppliedSettings::of(node).values().iter().zip(wanted).all(|(applied, wanted)| applied >= wanted)
+}
+
 /// Starts to apply the options that have changed. The control core calls this periodically.
 pub(crate) fn advance(core: &CoreState) {
     let is_applying = &AppliedSettings::of(&core.node).is_applying;
@@ -94,14 +99,15 @@ pub(crate) fn advance(core: &CoreState) {
     }
 }
 
-/// Applies the options in the catalog, and waits briefly until they are in effect.
-pub(crate) async fn wait_until_applied(handle: &Handle) {
+/// Applies the options in the catalog, and waits until they or later ones are in effect.
+pub(crate) async fn wait_until_applied(handle: &Handle, timeout: Option<Duration>) {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |core: &mut CoreState| {
-        let (node, deadline) = (Arc::clone(&core.node), Instant::now() + APPLY_TIMEOUT);
+        let (node, wanted) = (Arc::clone(&core.node), entries(&core.node));
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
         advance(core);
         core.tasks.spawn_detached(Priority::Background, async move {
-            while !is_applied(&node) && Instant::now() < deadline {
+            while !has_applied(&node, &wanted) && deadline.is_none_or(|at| Instant::now() < at) {
                 sleep(POLL_INTERVAL).await;
             }
             let _ = sender.send(());

@@ -200,7 +200,7 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     if is_shared {
         settings::record(call.handle.node(), &changes);
         // Otherwise the background task could restore these values after the next `CONFIG SET`.
-        settings::wait_until_applied(&call.handle).await;
+        settings::wait_until_applied(&call.handle, None).await;
         if persist(&call.handle).await.is_err() || !reconcile(&call.handle, Goal::Commit).await {
             return Err(Failure::text(
                 "UNKNOWN the setting is in effect on this node, but a majority has not stored it",
