@@ -186,23 +186,35 @@ enum CopyOutcome {
 impl<D: Disk> FileStorage<D> {
     /// Returns the deadline of the next compaction step, if no other event occurs first.
     pub(super) fn compaction_due_at(&self) -> Option<Instant> {
+        if self.is_compaction_suspended() {
+            return None;
+        }
         let compaction = &self.compaction;
         let Some(job) = &compaction.job else {
-            if compaction.is_pick_awaited && !self.log.has_failed() {
+            if compaction.is_pick_awaited {
                 return Some(compaction.next_pick_at);
             }
-            let is_due = compaction.awaits_light_load && !self.log.has_failed();
+            let is_due = compaction.awaits_light_load && !self.awaits_borrowed_space();
             return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
         };
         let is_runnable = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
         let is_stalled = compaction.is_stalled || self.log.has_backlog() || self.is_unsealed(job);
-        let can_continue = is_runnable && !self.log.has_failed() && !is_stalled;
+        let can_continue = is_runnable && !is_stalled;
         can_continue.then(|| self.pause_until(job).unwrap_or_else(|| self.log.now()))
+    }
+
+    fn is_compaction_suspended(&self) -> bool {
+        self.log.has_failed() || self.revocable == Some(Revocable::ALL)
+    }
+
+    /// Returns true if the next job needs the space that the last one has borrowed.
+    fn awaits_borrowed_space(&self) -> bool {
+        self.log.is_short() && (self.can_free() || self.log.is_freeing())
     }
 
     /// Performs a bounded amount of compaction work.
     pub(super) fn compact(&mut self) {
-        if self.log.has_failed() || self.revocable == Some(Revocable::ALL) {
+        if self.is_compaction_suspended() {
             return;
         }
         self.free_emptied();
@@ -300,14 +312,11 @@ impl<D: Disk> FileStorage<D> {
     fn next_job(&mut self) -> Option<Job> {
         let is_early = self.log.now() < self.compaction.next_pick_at;
         self.compaction.is_pick_awaited = is_early && self.damaged_count > 0;
-        if is_early {
+        if is_early || self.awaits_borrowed_space() {
             return None;
         }
         if !self.log.is_short() {
             self.compaction.abandoned.clear();
-        } else if self.can_free() || self.log.is_freeing() {
-            // The next job needs the space that the last one has borrowed.
-            return None;
         }
         let selected = self
             .pick_for_space()

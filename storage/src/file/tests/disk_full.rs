@@ -161,3 +161,39 @@ fn write_waits_for_space_of_another_log() {
     };
     assert_eq!(rejected, Error::DiskFull);
 }
+
+/// A store that waits for something else must not ask for a tick, or its core would spin.
+#[test]
+fn waiting_store_lets_its_core_sleep() {
+    for seed in 0..crash::seed_count() / 25 {
+        let mut rng = Rng::with_seed(seed);
+        let (mut fx, disk) = Fixture::new(seed);
+        let is_copy_on_write = rng.bool();
+        for step in 0..60 {
+            match rng.u8(..10) {
+                0 => {
+                    let capacity_bytes = [None, Some(0), Some(500_000)][rng.usize(..3)];
+                    disk.set_faults(Faults { is_copy_on_write, capacity_bytes, ..Faults::NONE });
+                }
+                1 if fx.store.pin_count == 0 => fx.store.pin(),
+                1 => fx.store.unpin(),
+                2 => fx.store.set_revocable((rng.u8(..4) == 0).then_some(Revocable::ALL)),
+                3 | 4 => fx.tick_after(Duration::from_millis(rng.u64(..3_000))),
+                _ => {
+                    let len_max = [100, 5_000, 30_000, 100_000][rng.usize(..4)];
+                    for _ in 0..rng.u32(..30) {
+                        let value = (rng.u8(..5) > 0).then(|| vec![1; rng.usize(..len_max)]);
+                        // Rejected and waiting writes are part of the load.
+                        let _ = fx.write(&key(rng.u32(..40)), value.as_deref(), None);
+                        fx.tick();
+                    }
+                }
+            }
+            let is_idle = (0..10_000).any(|_| {
+                fx.tick_after(Duration::from_nanos(1));
+                !fx.is_active(&disk)
+            });
+            assert!(is_idle, "seed {seed}, step {step}: {:?}", fx.stats());
+        }
+    }
+}
