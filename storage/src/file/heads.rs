@@ -13,13 +13,15 @@
 
 use std::collections::BTreeMap;
 
+use gridkv_cluster::leader::{Records, StoredPart};
+use gridkv_cluster::model::archive::Packed as _;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Mutation, Slot, Token, Version};
 
 use super::FileStorage;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
-use super::format::{Kind, read_record, record_bytes, size_u32};
+use super::format::{Kind, read_record, record_bytes, record_bytes_max, size_u32};
 use super::index::Location;
 use super::log::{Append, AppendError, Priority};
 use super::recovery::inventory::{read, read_error};
@@ -124,9 +126,27 @@ impl<D: Disk> FileStorage<D> {
         check_size(&mutation)?;
         let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
         let priority = if is_small { Priority::Deletion } else { Priority::Repair };
+        let claimed = head.and_then(|it| self.oversized_record_bytes(key, it));
+        if let Some(bytes) = claimed {
+            self.with_space(Priority::Client, |log, _| log.claim(key, bytes))?;
+        }
         let location = self.append(&to_append(key, &mutation, priority))?;
         self.index_head(key, &mutation, location);
+        match claimed {
+            Some(bytes) => self.log.confirm_claim(key, bytes),
+            None => self.log.release_claim(key),
+        }
         Ok(())
+    }
+
+    /// Returns the size of the largest record of a part, if it will need an oversized segment.
+    fn oversized_record_bytes(&self, key: HeadKey, head: &[u8]) -> Option<usize> {
+        if matches!(key.part, 0 | HeadKey::SHARED) || !self.log.needs_oversized(2 * head.len()) {
+            return None;
+        }
+        let records = Records::read(StoredPart::read(head)?.bytes)?;
+        let largest = records.iter().map(|it| record_bytes_max(payload_bytes(&it))).max();
+        largest.filter(|bytes| self.log.needs_oversized(*bytes))
     }
 
     /// Copies the record at `from` to the end of the WAL if it is live.
@@ -195,6 +215,11 @@ impl<D: Disk> FileStorage<D> {
                 damages.push(Damage::new(file, Some(segment), at, bytes, DamagedPart::Records));
             }
             reads.recycle(blocks);
+        }
+        for (key, head) in &self.recovered_heads {
+            if let Some(bytes) = self.oversized_record_bytes(*key, head) {
+                self.log.confirm_claim(*key, bytes);
+            }
         }
         Ok(())
     }

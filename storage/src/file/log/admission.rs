@@ -108,28 +108,34 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a record may start a new segment now.
     pub(super) fn may_roll(&self, bytes: usize, priority: Priority) -> bool {
+        if let Some((file, record_bytes)) = self.claims.redeemed()
+            && self.needs_oversized(bytes)
+        {
+            return (self.spare, bytes, priority) == (Some(file), record_bytes, Priority::Deletion);
+        }
         self.spare.is_some_and(|spare| self.fits_file(self.file(spare), bytes))
             && self.can_afford_roll(bytes, priority)
     }
 
     /// Records that an append has no space, and returns its error.
     pub(super) fn reject(&mut self, bytes: usize, priority: Priority) -> AppendError {
-        if self.file_bytes_for(bytes) > self.segment_bytes {
-            return self.request_oversized(bytes);
+        if self.needs_oversized(bytes) {
+            let is_claimed = priority == Priority::Deletion && self.redeem_claim(bytes);
+            return if is_claimed { AppendError::Oversized } else { self.request_oversized(bytes) };
         }
         self.waiting_record_bytes = self.waiting_record_bytes.max(Some(bytes));
         let is_request = !matches!(priority, Priority::Client | Priority::Compaction);
         if is_request {
             self.starved = self.starved.max(Some((priority, bytes)));
         }
-        let is_coming = |file: &FileMeta| {
+        let is_coming = |(number, file): (_, &FileMeta)| {
+            let is_free = file.state == FileState::Free && !self.claims.holds(number);
             let has_header = file.state == FileState::Preparing && file.id != SegmentId(0);
-            (has_header || file.state == FileState::Free) && self.fits_file(file, bytes)
+            (has_header || is_free) && self.fits_file(file, bytes)
         };
         let should_wait = !self.cannot_create_file()
             || (is_request && self.expects_space)
-            || (self.can_afford_roll(bytes, priority)
-                && self.files.iter().flatten().any(is_coming));
+            || (self.can_afford_roll(bytes, priority) && self.numbered_files().any(is_coming));
         if should_wait { AppendError::Busy } else { AppendError::Full }
     }
 

@@ -25,6 +25,8 @@ use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, SEGMENT_BYTES_MIN, to
 pub(super) struct Oversized {
     /// The size of the largest record or batch that is waiting.
     pub(super) requested_bytes: Option<usize>,
+    /// False if only [claims](super::claims) are waiting.
+    needs_segment: bool,
     /// Requests are refused until this time, because a file could not be created.
     refused_until: Instant,
     /// True if a free oversized file has the newest header. It is kept until another is written.
@@ -49,8 +51,28 @@ impl<D: Disk> Wal<D> {
         file.bytes as usize > self.segment_bytes
     }
 
+    /// Returns true if `bytes` bytes of records do not fit into a regular segment.
+    pub(in crate::file) fn needs_oversized(&self, bytes: usize) -> bool {
+        self.file_bytes_for(bytes) > self.segment_bytes
+    }
+
+    /// Returns the position in the free list of the smallest file that can take `bytes` bytes of records.
+    pub(super) fn smallest_free(&mut self, bytes: usize) -> Option<usize> {
+        let mut fitting: Vec<_> = self.free.iter().copied().enumerate().collect();
+        fitting
+            .retain(|it| self.fits_file(self.file(it.1), bytes) && !self.disk.is_hard_linked(it.1));
+        fitting.into_iter().min_by_key(|it| self.file(it.1).bytes).map(|it| it.0)
+    }
+
     /// Requests an oversized segment for `bytes` bytes of records, and returns their error.
     pub(super) fn request_oversized(&mut self, bytes: usize) -> AppendError {
+        let error = self.request_file(bytes);
+        self.oversized.needs_segment |= error == AppendError::Oversized;
+        error
+    }
+
+    /// Like [`Wal::request_oversized`], for a file that need not become a segment yet.
+    pub(super) fn request_file(&mut self, bytes: usize) -> AppendError {
         if self.cannot_create_file() || self.now < self.oversized.refused_until {
             return AppendError::Full;
         }
@@ -59,15 +81,30 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns true while those who have requested an oversized segment must wait.
-    pub(in crate::file) const fn is_preparing_oversized(&self) -> bool {
-        self.oversized.requested_bytes.is_some() && !self.has_failed && !self.is_blocked()
+    pub(in crate::file) fn is_preparing_oversized(&self) -> bool {
+        let is_requested = match self.claims.redeemed() {
+            Some(_) => self.is_redeeming(),
+            None => self.oversized.requested_bytes.is_some(),
+        };
+        is_requested && !self.has_failed && !self.is_blocked()
     }
 
-    /// Takes the next step towards a spare file for `bytes` bytes of records.
+    /// Takes the next step towards the claimed files, and a spare file for `bytes` bytes of records.
     pub(super) fn prepare_oversized(&mut self, bytes: usize) {
-        let file_bytes = self.file_bytes_for(bytes).next_multiple_of(SEGMENT_BYTES_MIN);
+        let claimed = self.claims.unmet_bytes();
+        let file_bytes =
+            self.file_bytes_for(claimed.unwrap_or(bytes)).next_multiple_of(SEGMENT_BYTES_MIN);
+        match claimed {
+            Some(_) if self.cannot_create_file() => self.refuse_oversized(),
+            Some(_) => self.create(file_bytes),
+            None if self.oversized.needs_segment => self.prepare_segment(bytes, file_bytes),
+            None => self.oversized.requested_bytes = None,
+        }
+    }
+
+    fn prepare_segment(&mut self, bytes: usize, file_bytes: usize) {
         let fits = |file: &FileId| self.fits_file(self.file(*file), bytes);
-        let (spare, free) = (self.spare.filter(fits), self.free.iter().position(fits));
+        let (spare, free) = (self.spare.filter(fits), self.smallest_free(bytes));
         let existing =
             spare.or_else(|| free.map(|at| self.free[at])).map(|file| capacity(self.file(file)));
         // These terms bound the growth of the shares of compaction and of deletions.
@@ -77,7 +114,7 @@ impl<D: Disk> Wal<D> {
         let has_reserve = other_bytes >= self.reserved_bytes(Priority::Client) + growth;
         match (spare, free) {
             (Some(_), _) if self.can_afford_roll(bytes, Priority::Client) => {
-                self.oversized.requested_bytes = None;
+                (self.oversized.requested_bytes, self.oversized.needs_segment) = (None, false);
             }
             _ if self.cannot_create_file() => self.refuse_oversized(),
             (None, Some(at)) if has_reserve => {
@@ -91,6 +128,8 @@ impl<D: Disk> Wal<D> {
 
     pub(super) fn refuse_oversized(&mut self) {
         let bytes = self.oversized.requested_bytes.take();
+        self.oversized.needs_segment = false;
+        self.claims.drop_unmet();
         tracing::warn!(bytes, "the disk has no space for a write that exceeds the segment size");
         self.oversized.refused_until = self.now + DISK_FULL_RETRY;
     }

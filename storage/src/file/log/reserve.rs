@@ -48,8 +48,9 @@ impl<D: Disk> Wal<D> {
     /// Must be called whenever a file becomes empty or ceases to be.
     pub(super) fn update_totals(&mut self) {
         let mut totals = FileTotals::default();
-        for file in self.files.iter().flatten() {
+        for (number, file) in self.numbered_files() {
             match file.state {
+                FileState::Free if self.claims.holds(number) => continue,
                 FileState::Preparing if file.id == SegmentId(0) => continue,
                 FileState::Releasing | FileState::Damaged => continue,
                 _ if file.has_records() => {

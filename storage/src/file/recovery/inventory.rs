@@ -339,7 +339,8 @@ impl Inventory {
         let is_new = matches!(header_state, HeaderState::Blank)
             && self.expected == Expected::Ledger
             && (!has_data || is_blank_inside(disk, file, bytes)?);
-        let state = if is_new && self.is_regular_size(bytes) {
+        // An oversized file may have been set aside for an open batch.
+        let state = if is_new && self.is_valid_size(bytes) {
             FileState::Free
         } else if is_new || self.is_unlisted(file) {
             // The creation of the file was interrupted, or it is damaged but not needed.

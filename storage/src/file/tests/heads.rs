@@ -1,5 +1,8 @@
 //! A head survives every change to the files that contain it, and its loss is reported.
 
+use gridkv_cluster::leader::StoredPart;
+use gridkv_cluster::model::archive::Packed as _;
+
 use super::*;
 use crate::disk::SyncMethod;
 use crate::file::format::RECORD_HEADER_BYTES;
@@ -167,4 +170,74 @@ fn parts_are_recovered_beside_their_head() {
         let heads = fx.crash(&disk).store.take_heads();
         assert_eq!(heads, [(KEPT.into(), b"new".to_vec()), (last, b"b".to_vec())]);
     }
+}
+
+/// Repeats an operation while the store asks for that.
+fn retry<T>(
+    fx: &mut Fixture,
+    operation: impl Fn(&mut Fixture) -> Result<T, Error>,
+) -> Result<T, Error> {
+    for _ in 0..1_000 {
+        match operation(fx) {
+            Err(error @ Error::Busy(_)) => fx.wait_if_busy(error),
+            result => return result,
+        }
+    }
+    panic!("the store stays busy");
+}
+
+/// Logs a record in a part, as a replica does before it votes.
+fn stage(fx: &mut Fixture, part: HeadKey, record: &Mutation<'_>) -> Result<(), Error> {
+    let (mut bytes, mut stored) = (Vec::new(), Vec::new());
+    record.pack(&mut bytes);
+    StoredPart { id: 1, index: 0, bytes: &bytes }.write(&mut stored);
+    retry(fx, |fx| {
+        fx.store.admit(&[(contract::token_of(record.key), *record)], fx.now)?;
+        fx.store.put_head(part, Some(&stored))
+    })
+}
+
+/// Between the votes and the commits, the disk fills up, and the replica may restart.
+#[test]
+fn accepted_parts_can_always_be_applied() {
+    let (value, mut applied_count) = (vec![7; 400_000], 0);
+    for seed in 0..crash::seed_count() / 10 {
+        let mut rng = Rng::with_seed(seed);
+        let capacity_bytes = Some(rng.u64(1 << 20..4 << 20));
+        let disk = SimulatedDisk::new(seed, Faults { capacity_bytes, ..Faults::NONE });
+        let mut fx = Fixture::open_replica(disk.clone());
+        let (keys, mut staged) = ([0, 1, 2].map(key), Vec::new());
+        fx.set(&keys[0], b"replaced");
+        for (number, key) in (1..).zip(&keys) {
+            let value = &value[..rng.usize(SEGMENT_BYTES as usize..value.len())];
+            let record = Mutation::new(key, Some(value), contract::version(1 << 20));
+            let part = HeadKey { slot: KEPT, part: number };
+            match stage(&mut fx, part, &record) {
+                Ok(()) => staged.push((part, record)),
+                Err(error) => assert_eq!(error, Error::DiskFull),
+            }
+        }
+        fx.commit();
+        (0..50).for_each(|_| fx.tick_after(Duration::from_millis(100)));
+        disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
+        rng.shuffle(&mut staged);
+        for (part, record) in staged {
+            for _ in 0..rng.u32(..40) {
+                let (key, len) = (key(rng.u32(3..)), [3_000, 30_000, 100_000][rng.usize(..3)]);
+                let _ = retry(&mut fx, |fx| fx.write(&key, Some(&value[..len]), None));
+            }
+            if rng.bool() {
+                fx.commit();
+                fx = fx.crash(&disk);
+            }
+            let token = contract::token_of(record.key);
+            let apply =
+                |fx: &mut Fixture| fx.store.repair(token, &record, fx.now, Reserve::Committed);
+            assert_eq!(retry(&mut fx, apply).err(), None, "seed {seed}");
+            assert_eq!(retry(&mut fx, |fx| fx.store.put_head(part, None)), Ok(()), "seed {seed}");
+            assert!(fx.read(record.key).unwrap().as_deref() == record.value, "seed {seed}");
+            applied_count += 1;
+        }
+    }
+    assert!(applied_count > 0);
 }
