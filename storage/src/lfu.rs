@@ -77,6 +77,20 @@ impl Sketch {
         Self { words, first_word: start, block_count, period, halving_debt: 0, halving_cursor: 0 }
     }
 
+    /// Returns a sketch for another limit. If it is smaller, its estimates are at least those of this
+    /// one, because they are about to decide many evictions. That takes one pass over the words.
+    pub(crate) fn resized(&self, memory_bytes_max: Option<u64>) -> Self {
+        let mut sketch = Self::new(memory_bytes_max);
+        if sketch.block_count < self.block_count {
+            for index in 0..self.block_count {
+                let words = sketch.block_mut(index & (sketch.block_count - 1));
+                let pairs = words.iter_mut().zip(self.block(index));
+                pairs.filter(|(_, old)| **old > 0).for_each(|(word, old)| *word |= old);
+            }
+        }
+        sketch
+    }
+
     /// Sets the ageing rate from the number of keys in the full store.
     pub(crate) fn set_key_count(&mut self, key_count: u64) {
         // With more keys than the sketch is sized for, slower ageing would saturate all counters.
@@ -261,5 +275,15 @@ mod tests {
         let after = resident_pages(&sketch.words);
         assert!(after > before, "recording accesses makes pages resident");
         assert!(sketch.block(0).as_ptr().addr().is_multiple_of(CACHE_LINE_BYTES));
+    }
+
+    #[test]
+    fn smaller_sketch_keeps_the_counts() {
+        let mut sketch = Sketch::new(Some(8 << 20));
+        (0..1_000).for_each(|access| sketch.record(Token(access % 100)));
+        let smaller = sketch.resized(Some(1 << 20));
+        assert!(smaller.bytes() < sketch.bytes() / 4);
+        assert!((0..100).map(Token).all(|it| smaller.frequency(it) >= sketch.frequency(it)));
+        assert!((100..200).map(Token).all(|it| smaller.frequency(it) == 0));
     }
 }

@@ -119,6 +119,8 @@ pub struct LogStats {
     pub pending_nanos: u64,
     /// Memory used by the index, in bytes.
     pub index_bytes: u64,
+    /// The part of it that is used by tombstones for which no key is evicted, in bytes.
+    pub exempt_index_bytes: u64,
     /// Memory used by cached records, in bytes.
     pub cache_bytes: u64,
     /// Memory used by records whose latest changes are logged only as deltas, in bytes.
@@ -154,6 +156,7 @@ impl LogStats {
         self.sync_nanos_max = self.sync_nanos_max.max(other.sync_nanos_max);
         self.pending_nanos = self.pending_nanos.max(other.pending_nanos);
         self.index_bytes += other.index_bytes;
+        self.exempt_index_bytes += other.exempt_index_bytes;
         self.cache_bytes += other.cache_bytes;
         self.dirty_bytes += other.dirty_bytes;
         self.buffer_bytes += other.buffer_bytes;

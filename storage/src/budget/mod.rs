@@ -33,6 +33,8 @@ use crate::backend::{Error, Eviction, Storage};
 const UNIT_DIVISOR: u64 = 64;
 /// The memory of a record apart from its key and value, rounded up.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
+/// The part of its memory that a replica is asked to free at a time, after its limit was lowered.
+const APPROACH_DIVISOR: u64 = 16;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval of renewals while memory moves between shards.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(1);
@@ -110,6 +112,8 @@ pub struct Lease {
     memory_bytes_max: Option<u64>,
     /// What writes may add before the next renewal.
     credit_bytes: u64,
+    /// The limit of a replica while it evicts down to a lower one. Zero at other times.
+    interim_bytes: u64,
     is_on_disk: bool,
     /// The reads as a replica and the charged writes, which a store does not count.
     use_count: u64,
@@ -150,6 +154,7 @@ impl Lease {
             },
             memory_bytes_max: None,
             credit_bytes: 0,
+            interim_bytes: 0,
             is_on_disk: false,
             use_count: 0,
             accesses: RecentCount::default(),
@@ -179,6 +184,9 @@ impl Lease {
 
     /// Changes the limits of the node, and gives `store` its part.
     pub fn configure(&mut self, store: &mut dyn Storage, limits: NodeLimits) {
+        if limits.memory_bytes.unwrap_or(u64::MAX) < self.limits.memory_bytes.unwrap_or(u64::MAX) {
+            self.interim_bytes = u64::MAX;
+        }
         self.limits = limits;
         self.is_on_disk = store.log_stats().is_some();
         if limits.memory_bytes.is_none() {
@@ -218,10 +226,14 @@ impl Lease {
         }
         let mut bytes = earlier_bytes;
         for mutation in mutations {
+            // Other shards must not evict for a write that frees memory.
+            if mutation.value.is_none() {
+                self.has_deleted = true;
+                continue;
+            }
             // An allocator may round a size up by a quarter.
             let payload = if self.is_on_disk { 0 } else { payload_bytes(mutation) as u64 };
             bytes += RECORD_OVERHEAD_BYTES + payload + payload / 4;
-            self.has_deleted |= mutation.value.is_none();
         }
         self.use_count += u64::from(!self.is_on_disk);
         match self.credit_bytes.checked_sub(bytes) {
@@ -296,6 +308,7 @@ impl Lease {
         }
         let Some(total_bytes) = self.limits.memory_bytes else { return };
         let share = total_bytes / self.shard_count;
+        let written_bytes = self.unit_bytes().saturating_sub(self.credit_bytes) + write_bytes;
         self.credit_bytes = self.unit_bytes();
         if write_bytes > self.credit_bytes {
             // The write may replace as much as it adds.
@@ -308,7 +321,10 @@ impl Lease {
         let is_evicting_replica = store.charged_bytes().is_some();
         let tolerance_bytes = if is_evicting_replica { total_bytes / 4 } else { share / 4 };
         let available_bytes = self.borrow_for_records(claim, write_bytes, tolerance_bytes);
-        let limit = available_bytes.min(useful_bytes.max(share));
+        let mut limit = available_bytes.min(useful_bytes.max(share));
+        if is_evicting_replica {
+            limit = self.approach(limit, &claim, written_bytes);
+        }
         let has_shrunk = self.memory_bytes_max.is_some_and(|it| limit + self.unit_bytes() < it);
         if has_shrunk && limit < claim.used_bytes {
             self.transfer_until = self.ticked_at + TRANSFER_TIME;
@@ -318,11 +334,24 @@ impl Lease {
         store.set_memory_limit(self.memory_bytes_max, self.limits.eviction);
     }
 
+    /// Returns the next limit on the way down to `target_bytes`. A replica rejects writes while it is far
+    /// above its limit, so that stays just below its use. Writes lower it too, so that it keeps falling.
+    fn approach(&mut self, target_bytes: u64, claim: &Claim, written_bytes: u64) -> u64 {
+        let below_use = claim.used_bytes - claim.used_bytes / APPROACH_DIVISOR;
+        self.interim_bytes = self.interim_bytes.saturating_sub(written_bytes / 4).min(below_use);
+        if self.interim_bytes <= target_bytes || claim.fixed_bytes > target_bytes {
+            self.interim_bytes = 0;
+        }
+        target_bytes.max(self.interim_bytes)
+    }
+
     /// Returns the limit under which the store would just not have to evict or reject.
     fn used_bytes(&self, store: &dyn Storage) -> u64 {
         match store.log_stats() {
             // It starts to evict at three quarters of its limit.
-            Some(log) if self.limits.eviction != Eviction::Refuse => log.index_bytes * 4 / 3,
+            Some(log) if self.limits.eviction != Eviction::Refuse => {
+                log.index_bytes.saturating_sub(log.exempt_index_bytes) * 4 / 3
+            }
             Some(log) => log.index_bytes,
             None => store.charged_bytes().unwrap_or_else(|| store.stats().memory_bytes),
         }

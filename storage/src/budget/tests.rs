@@ -3,7 +3,7 @@
 use gridkv_cluster::WallTime;
 
 use super::*;
-use crate::backend::{Keyspace as _, Log as _, Records as _, Tombstones};
+use crate::backend::{Keyspace as _, Log as _, Records as _, Replicable as _, Tombstones};
 use crate::{MemoryStorage, contract};
 
 const TOTAL_BYTES: u64 = 8 << 20;
@@ -183,5 +183,28 @@ fn cleared_memory_is_available_at_once() {
         store.clear(contract::version(node.write_count)).unwrap();
         lease.tick(store, node.now, Activity::default());
         assert!((0..20).all(|_| node.write(shard, 200_000)));
+    }
+}
+
+/// A replica's caller does the evicting, here at twice the rate of the writes.
+#[test]
+fn replica_takes_writes_while_its_limit_falls() {
+    let options = contract::options(Tombstones::Keep);
+    let shards = vec![(Lease::default(), MemoryStorage::new(&options))];
+    let mut node = Node { shards, write_count: 0, now: Instant::ZERO };
+    assert!((0..500).all(|_| node.write(0, 100_000)));
+    let (lease, store) = &mut node.shards[0];
+    let memory_bytes = Some(TOTAL_BYTES);
+    lease.configure(store, NodeLimits { memory_bytes, eviction: Eviction::Lru, cache_bytes: None });
+    for oldest in 1_u64.. {
+        assert!(oldest % 2 == 0 || node.write(0, 100_000), "after {oldest} evictions");
+        node.tick();
+        let (lease, store) = &mut node.shards[0];
+        if store.charged_bytes() <= lease.memory_bytes_max() {
+            return assert_eq!(lease.memory_bytes_max(), memory_bytes);
+        }
+        let key = oldest.to_string().into_bytes();
+        let deletion = Mutation::new(&key, None, contract::version(1 << 20));
+        store.apply(options.token_key.token(&key), &deletion, WallTime::EPOCH).unwrap();
     }
 }

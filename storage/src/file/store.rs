@@ -454,6 +454,7 @@ impl<D: Disk> Log for FileStorage<D> {
             scrubbed_bytes: self.scrub.verified_bytes,
             read_error_count: self.reads.error_count,
             index_bytes: self.index.memory_bytes() + self.evictor.memory_bytes(),
+            exempt_index_bytes: self.exempt_bytes(),
             cache_bytes: self.cache.memory_bytes(),
             dirty_bytes: self.dirty.memory_bytes(),
             buffer_bytes: self.log.buffer_bytes()

@@ -78,7 +78,10 @@ impl Shard {
     /// Counts and reports an eviction that this shard has requested.
     pub(crate) fn on_evicted(&mut self, key: &[u8]) {
         self.evictions.count += 1;
-        self.replica.forget_rejection();
+        // Far above its limit, the store still rejects writes.
+        if self.memory_limit().is_none_or(|(limit, _)| self.excess_bytes() <= limit / 4) {
+            self.replica.forget_rejection();
+        }
         if self.changed_keys.directory().wants_events() {
             Event { class: b'e', name: b"evicted", key }
                 .encode(&mut self.changed_keys.cluster_events.borrow_mut());

@@ -46,8 +46,13 @@ const READ_BUFFER_DIVISOR: u64 = 512;
 impl<D: Disk> FileStorage<D> {
     /// Returns the memory that only deletions can free, without the tombstones of evicted keys.
     pub(super) fn key_bytes(&self) -> u64 {
-        let allowed = self.evictor.setting.map_or(0, |_| self.index.tombstone_bytes());
-        self.index.live_bytes() - allowed.min(ALLOWANCE_BYTES) + self.evictor.memory_bytes()
+        let exempt_bytes = self.evictor.setting.map_or(0, |_| self.exempt_bytes());
+        self.index.live_bytes() - exempt_bytes + self.evictor.memory_bytes()
+    }
+
+    /// Returns the memory of the tombstones that do not count if the store evicts.
+    pub(super) fn exempt_bytes(&self) -> u64 {
+        self.index.tombstone_bytes().min(ALLOWANCE_BYTES)
     }
 
     /// Returns the memory of the keys plus the cache's share, or `None` if the store does not evict.
@@ -138,6 +143,9 @@ impl<D: Disk> FileStorage<D> {
     /// Performs a bounded amount of eviction work.
     pub(super) fn evict(&mut self) {
         self.record_shared_reads();
+        if self.evictor.lowered_setting().is_some() && self.excess_count() == 0 {
+            self.evictor.shrink_history();
+        }
         if self.eviction_due_at().is_none() {
             return;
         }

@@ -39,7 +39,7 @@ pub(super) struct Victim {
 }
 
 impl Evictor {
-    /// The history is kept, unless it is much too large for the limit or too small for `index_bytes`.
+    /// The history is kept, unless it is for another policy or too small for `index_bytes`.
     pub(in crate::file) fn configure(
         &mut self,
         limit_bytes: Option<u64>,
@@ -53,9 +53,21 @@ impl Evictor {
             return;
         };
         let is_outgrown = index_bytes.min(bytes / 2) > self.history_limit_bytes;
-        if old_policy != Some(policy) || is_outgrown || bytes < self.history_limit_bytes / 2 {
+        if old_policy != Some(policy) || is_outgrown {
             self.history = History::new(policy, bytes);
             self.history_limit_bytes = bytes;
+        }
+    }
+
+    /// Returns the setting if the history is much too large for it.
+    pub(super) fn lowered_setting(&self) -> Option<(Eviction, u64)> {
+        self.setting.filter(|(_, bytes)| *bytes < self.history_limit_bytes / 2)
+    }
+
+    /// Replaces such a history. Until the store is within the lower limit, it is needed to rank the keys.
+    pub(super) fn shrink_history(&mut self) {
+        if let Some((policy, bytes)) = self.lowered_setting() {
+            (self.history, self.history_limit_bytes) = (History::new(policy, bytes), bytes);
         }
     }
 
@@ -64,8 +76,9 @@ impl Evictor {
         self.history.record(token, now);
     }
 
+    /// Returns the size of the history. One that is about to shrink counts with the most that it will take.
     pub(in crate::file) fn memory_bytes(&self) -> u64 {
-        self.history.bytes()
+        self.history.bytes().min(self.lowered_setting().map_or(u64::MAX, |(_, bytes)| bytes / 8))
     }
 
     /// Returns the value of a record to the policy, or `None` if it must not be evicted.

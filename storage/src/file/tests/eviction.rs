@@ -1,6 +1,9 @@
 //! Eviction, and the memory of dead entries.
 
+use std::sync::Arc;
+
 use super::*;
+use crate::budget::{Activity, Lease, NodeLimits};
 
 const LIMIT_BYTES: u64 = 256 << 10;
 const KEPT_COUNT: u32 = 100;
@@ -122,4 +125,70 @@ fn recovery_restores_no_reclaimed_entries() {
             fx.assert_contents(&model);
         }
     }
+}
+
+#[test]
+fn lower_limit_keeps_the_hot_keys() {
+    for policy in [Eviction::Lru, Eviction::Lfu] {
+        let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 0));
+        fx.store.set_memory_limit(Some(8 * LIMIT_BYTES), policy);
+        (0..8_000).for_each(|number| fx.set(&key(number), b"value"));
+        fx.now = fx.now + Duration::from_secs(5);
+        let kept_count = |fx: &mut Fixture| {
+            let is_kept =
+                |it: &Vec<u8>| fx.store.get(contract::token_of(it), it, fx.now) != Lookup::Absent;
+            (0..KEPT_COUNT).map(key).filter(is_kept).count()
+        };
+        (0..10).for_each(|_| _ = kept_count(&mut fx));
+        fx.store.set_memory_limit(Some(LIMIT_BYTES), policy);
+        fx.run_until_idle(&disk);
+        assert!(fx.store.stats().evicted_count > 1_000, "{:?}", fx.store.stats());
+        assert_eq!(kept_count(&mut fx), KEPT_COUNT as usize, "{policy:?}");
+    }
+}
+
+/// Two shards of a cluster member that share a memory limit.
+struct Member([(Lease, Fixture); 2]);
+
+impl Member {
+    fn new(limit_bytes: u64) -> Self {
+        let (budget, memory_bytes) = (Arc::default(), Some(limit_bytes));
+        let limits = NodeLimits { memory_bytes, eviction: Eviction::Lru, cache_bytes: None };
+        Self([0, 1].map(|index| {
+            let mut fx = Fixture::open_replica(SimulatedDisk::new(1, Faults::NONE));
+            let mut lease = Lease::new(Arc::clone(&budget), index, 2);
+            lease.configure(&mut fx.store, limits);
+            (lease, fx)
+        }))
+    }
+
+    /// Writes or deletes keys, all of which must be accepted.
+    fn write(&mut self, shard: usize, numbers: std::ops::Range<u32>, value: Option<&[u8]>) {
+        for number in numbers {
+            self.0[shard].1.apply(&key(number), value, None);
+            for (lease, fx) in self.0.iter_mut().filter(|_| number % 50 == 0) {
+                lease.tick(&mut fx.store, Instant::ZERO, Activity::default());
+            }
+        }
+    }
+
+    fn must_evict(&mut self, shard: usize) -> bool {
+        let (lease, fx) = &mut self.0[shard];
+        lease.tick(&mut fx.store, Instant::ZERO, Activity::default());
+        fx.store.charged_bytes() > lease.memory_bytes_max()
+    }
+}
+
+#[test]
+fn deletions_evict_nothing_from_another_shard() {
+    let mut member = Member::new(4 * LIMIT_BYTES);
+    member.write(0, 0..12_000, Some(b"value"));
+    for first in (0..20_000).step_by(100) {
+        member.write(1, first..first + 100, Some(b"value"));
+        member.write(1, first..first + 100, None);
+        assert!(!member.must_evict(0), "after {first} deletions");
+    }
+    let (deletion, (lease, fx)) = (Mutation::new(b"key", None, Version::ZERO), &mut member.0[1]);
+    lease.write(&mut fx.store, std::iter::repeat_n(&deletion, 8_000), 0, |_| Ok(())).unwrap();
+    assert!(!member.must_evict(0), "during one large deletion");
 }

@@ -73,15 +73,19 @@ pub(super) struct Lfu {
 }
 
 impl Lfu {
-    /// Returns the state for a new memory limit. The counts are preserved if the sketch keeps its
-    /// size.
+    /// Returns the state for a new memory limit. The counts are preserved unless the sketch grows.
     pub(super) fn resized(previous: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
-        previous.filter(|lfu| lfu.sketch.is_sized_for(memory_bytes_max)).unwrap_or_else(|| Self {
-            sketch: Sketch::new(memory_bytes_max),
+        let sketch = match previous {
+            Some(lfu) if lfu.sketch.is_sized_for(memory_bytes_max) => return lfu,
+            Some(lfu) => lfu.sketch.resized(memory_bytes_max),
+            None => Sketch::new(memory_bytes_max),
+        };
+        Self {
+            sketch,
             window: [Timestamp::ZERO; WINDOW_STEP_COUNT + 1],
             latest: Timestamp::ZERO,
             step_key_count: 0,
-        })
+        }
     }
 
     /// Adds a new key to the window of a store with `key_count` keys.
