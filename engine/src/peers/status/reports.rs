@@ -143,7 +143,9 @@ pub(crate) fn is_broken(report: &Report) -> bool {
 }
 
 /// Returns the problems of one core, the most severe first.
-fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 5] {
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 6] {
+    let stalls = host.state().core.stalls();
+    let is_stalled = stalls.oldest.is_some() || stalls.timing_out_for.is_some();
     let shards = &host.state().core.shards;
     let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
     let is_unreliable = has_failed
@@ -156,6 +158,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 5] {
         warning,
         is_unreliable.then_some(Report::UNRELIABLE),
         shards.iter().any(Shard::is_damaged).then_some("it has damaged data; see its log"),
+        is_stalled.then_some("its requests make no progress; see its status"),
     ]
 }
 
