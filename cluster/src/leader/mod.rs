@@ -5,6 +5,7 @@
 //! [`Head`], and merges the records into its store once the batch is committed. As in Cassandra's
 //! lightweight transactions, a replica that has missed batches still votes, and ordinary repair
 //! supplies their records. [`slots`] makes all decisions, and `gridkv-core` drives it.
+//! `engine/docs/internals/leaders.md` shows the failure that each rule prevents.
 //!
 //! # Invariants
 //!

@@ -16,8 +16,8 @@ use crate::quorum::{Level, OpError, RecordError};
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, probe};
 
-/// How long a candidate waits for a quorum that does not force it to adopt an outdated batch.
-const OUTDATED_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// How long a candidate waits for a quorum that does not force it to adopt an outdated or large batch.
+const UNWANTED_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 impl<H: Host> SlotDriver<'_, H> {
     /// Queues a group from another node. A `long_command` replaces its commands.
@@ -199,7 +199,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Returns the head from which the candidate must continue, once enough replicas have promised.
     ///
     /// Any quorum will do. One is preferred whose open batches are from this epoch, because an older
-    /// one may have been computed by a leader that was cut off and has missed a flush.
+    /// one may have been computed by a leader that was cut off and has missed a flush. So is one without a
+    /// large open batch, for which the other replicas may have no space.
     pub(super) fn choose_head<'h>(
         &self,
         round: &InFlight,
@@ -211,30 +212,37 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         let unpack =
             |bytes: &'h [u8]| HeadState::unpack(&mut &*bytes).expect("the head was validated");
-        let is_outdated = |bytes: &'h [u8]| {
+        let is_unwanted = |bytes: &'h [u8]| {
             let head = unpack(bytes);
-            head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch()
+            let is_large = head.batch.parts.is_some() && !self.has_abandoned(&head);
+            is_large
+                || (head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch())
         };
         let can_ignore = round
             .votes
-            .is_quorum(|node| heads.iter().any(|(from, it)| *from == node && !is_outdated(it)));
+            .is_quorum(|node| heads.iter().any(|(from, it)| *from == node && !is_unwanted(it)));
         if !can_ignore
             && round.votes.expects_votes(self.view)
-            && self.now.at < round.started.at + OUTDATED_BATCH_DELAY
+            && self.now.at < round.started.at + UNWANTED_BATCH_DELAY
         {
             return None;
         }
-        let counted = heads.iter().filter(|(_, it)| !can_ignore || !is_outdated(it));
+        let counted = heads.iter().filter(|(_, it)| !can_ignore || !is_unwanted(it));
         counted.max_by_key(|(_, it)| (unpack(it).accepted, !unpack(it).is_open))
+    }
+
+    /// Returns true if only this process has proposed the open batch of `head`, and has not committed it.
+    fn has_abandoned(&self, head: &HeadState<'_>) -> bool {
+        head.is_open && head.accepted == self.state.abandoned && head.batch.id == head.accepted
     }
 
     /// Proposes the opening batch (C2), given the head of the replica `from`.
     pub(super) fn open_term(&mut self, from: NodeId, packed: &[u8]) -> Result<(), RecordError> {
-        let HeadState { accepted, is_open, mut batch, .. } =
+        let head @ HeadState { is_open, mut batch, .. } =
             HeadState::unpack(&mut &*packed).expect("the head was validated");
         self.on_head_transfer(packed.len(), batch.parts);
         let ballot = Ballot::opening(self.leader().term);
-        let is_abandoned = is_open && accepted == self.state.abandoned && batch.id == accepted;
+        let is_abandoned = self.has_abandoned(&head);
         let is_adopted = is_open && !is_abandoned;
         probe!(is_abandoned, "a batch is abandoned");
         probe!(is_adopted && batch.has_records(), "a batch is adopted");

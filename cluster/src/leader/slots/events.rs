@@ -127,9 +127,13 @@ impl<R: Request> Slots<R> {
             node,
             host,
         };
+        let before = probe::IS_ON.then(|| driver.position());
         driver.check_term();
         driver.on_event(event);
         driver.advance();
+        if let Some(before) = before {
+            driver.assert_invariants(before);
+        }
         // A step that has failed may have left a hold behind.
         host.take_hold();
         if state.needs_maintenance() {

@@ -17,6 +17,7 @@
 //! - `parts`: stores, fetches and applies a large batch in steps
 //! - `transfer`: sends long commands and replies in pieces
 //! - `events`: the entry points and timers
+//! - `invariants`: what must hold after each event
 //! - `outbox`: packs the messages for each peer
 //!
 //! A driver passes each [`Event`] to [`Slots::handle`], with a [`Host`] that stores the records and
@@ -29,6 +30,7 @@ mod election;
 mod events;
 mod execute;
 mod host;
+mod invariants;
 mod origin;
 mod outbox;
 mod parts;

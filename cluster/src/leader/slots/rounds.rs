@@ -286,8 +286,7 @@ impl<H: Host> SlotDriver<'_, H> {
                             + self.node.coordinator.round_trip(self.local)
                 {
                     probe!(has_value, "a deletion supersedes a write that it did not see");
-                    (self.work.round, self.work.executed_count, self.work.needs_tombstones) =
-                        (None, 0, true);
+                    self.repeat_with_tombstones();
                 } else {
                     return Ok(false);
                 }
@@ -302,6 +301,18 @@ impl<H: Host> SlotDriver<'_, H> {
         Ok(true)
     }
 
+    /// Discards a round that has written nothing, so that its groups run again.
+    fn repeat_with_tombstones(&mut self) {
+        (self.work.round, self.work.needs_tombstones) = (None, true);
+        let groups = &mut self.work.groups;
+        for index in (0..std::mem::take(&mut self.work.executed_count)).rev() {
+            // If its origin has since asked for the outcome, the answer is that nothing has run (F3).
+            if groups.range(index + 1..).any(|later| later.origin == groups[index].origin) {
+                groups.remove(index);
+            }
+        }
+    }
+
     fn fail_round(&mut self, error: OpError) {
         if !error.is_lack_of_space() || self.is_shared || self.work.executed_count == 0 {
             return self.resign(Decline::Failed(error));
@@ -309,11 +320,15 @@ impl<H: Host> SlotDriver<'_, H> {
         // The next term abandons the batch. Some of its commands may fit when they run alone.
         let was_alone = self.run_count() <= 1;
         self.state.is_short_of_space = true;
-        self.end_term(if was_alone {
-            Decline::Failed(error)
-        } else {
-            Decline::Redirect(self.local)
-        });
+        // The other groups are not at fault, and may free space.
+        let mut executed = self.work.groups.range(..self.work.executed_count);
+        let at_fault = was_alone.then(|| executed.position(|it| it.run_count > 0).unwrap_or(0));
+        if let Some(group) = at_fault.and_then(|index| self.work.groups.remove(index)) {
+            self.work.executed_count -= 1;
+            let (reason, is_in_doubt) = (Decline::Failed(error), group.has_receipt);
+            self.respond(&group, &Message::Declined { reason, is_in_doubt });
+        }
+        self.end_term(Decline::Redirect(self.local));
     }
 
     /// Returns the number of commands in the current batch.
@@ -370,6 +385,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if self.work.round.take().is_some() {
             stats.rounds += u64::from(run_count > 0);
             stats.round_ops += run_count;
+            stats.shared_ops += if self.is_shared { run_count } else { 0 };
         } else {
             stats.lease_reads += run_count;
         }

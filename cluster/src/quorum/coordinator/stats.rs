@@ -21,6 +21,8 @@ pub struct Stats {
     pub rounds: u64,
     /// Operations completed in those rounds.
     pub round_ops: u64,
+    /// Those of them that were in shared batches.
+    pub shared_ops: u64,
     /// Elections that made this node the leader of a slot.
     pub takeovers: u64,
     /// Sync log entries sent to peers that had missed them.
@@ -39,6 +41,7 @@ impl Stats {
         self.lease_reads += other.lease_reads;
         self.rounds += other.rounds;
         self.round_ops += other.round_ops;
+        self.shared_ops += other.shared_ops;
         self.takeovers += other.takeovers;
         self.hints_sent += other.hints_sent;
     }

@@ -218,3 +218,28 @@ fn l5_long_reply_survives_its_leader() {
         assert_eq!(stored_counts(&trio)[1..], [0, 0]);
     }
 }
+
+#[test]
+fn lack_of_space_fails_only_its_command() {
+    for (writer, reader) in [(0, 1), (1, 0), (1, 2), (1, 1)] {
+        let mut trio = Trio::led();
+        for member in &mut trio.members[1..] {
+            (member.host.part_count_max, member.host.is_full) = (Some(2), true);
+        }
+        trio.submit(writer, Op::LargeAppend).wait(10, |_| true);
+        trio.submit(reader, Op::Get).wait(900, |_| true);
+        let rejected = Err(Failure::NotApplied(OpError::Refused(Reason::OutOfMemory)));
+        let results = [trio.results(writer), trio.results(reader)].concat();
+        assert_eq!(results, [rejected, Ok("x".into())], "{writer}, {reader}");
+    }
+}
+
+/// After its restart, the leader no longer knows that it has not committed the batch.
+#[test]
+fn large_batch_of_a_minority_is_dropped() {
+    let mut trio = Trio::led();
+    trio.submit(0, Op::LargeAppend).wait(200, without(0));
+    assert!(trio.head(0).batch().parts.is_some() && trio.restart(0));
+    trio.submit(1, Op::Get).wait(500, |_| true);
+    assert_eq!((trio.results(1), applied_counts(&trio)), (ok(&["x"]), [0; 3]));
+}

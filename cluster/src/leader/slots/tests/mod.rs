@@ -240,6 +240,32 @@ fn f3_lost_group_runs_exactly_once() {
     assert_eq!((trio.results(2), trio.value(1)), (ok(&["xx"]), "xx"));
 }
 
+/// A deletion that has found nothing starts over if a replica has a value. By then its origin may have
+/// asked for the outcome on a new connection.
+#[test]
+fn f3_abandoned_group_does_not_start_over() {
+    let mut trio = Trio::led();
+    trio.submit(0, Op::Take).deliver(|_| true);
+    trio.submit(1, Op::Take).deliver(|it| it.to == 0);
+    // No other member can lead, so the origin returns to the same leader.
+    (1..3).for_each(|at| trio.members[at].replica_state = ReplicaState::Frozen);
+    trio.handle(1, Event::Lost(trio.members[0].id));
+    trio.wait(50, |_| true);
+    (1..3).for_each(|at| trio.members[at].replica_state = ReplicaState::Serving);
+    (0..3).for_each(|at| trio.store(at, "value"));
+    trio.handle(0, Event::Lost(trio.members[1].id));
+    // Results that precede the answer to that question were sent on the old connection.
+    let is_answered = std::cell::Cell::new(false);
+    trio.wait(50, |it| match it.message() {
+        Message::Done { count, .. } => {
+            is_answered.update(|it| it || count == 0);
+            is_answered.get()
+        }
+        _ => true,
+    });
+    assert_eq!((trio.results(1), trio.value(0)), (ok(&["value"]), ""));
+}
+
 #[test]
 fn f4_working_leader_outlasts_the_timeout() {
     let mut trio = Trio::led();

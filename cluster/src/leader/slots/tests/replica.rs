@@ -36,10 +36,12 @@ pub(super) enum Op {
     Echo,
     /// Like `Append`, with a reply that starts with the first of the [`WORDS`].
     VerboseAppend,
+    /// Deletes the value, and returns it.
+    Take,
 }
 
-const OPS: [Op; 6] =
-    [Op::Get, Op::Append, Op::SlowAppend, Op::LargeAppend, Op::Echo, Op::VerboseAppend];
+const OPS: [Op; 7] =
+    [Op::Get, Op::Append, Op::SlowAppend, Op::LargeAppend, Op::Echo, Op::VerboseAppend, Op::Take];
 
 #[derive(Default)]
 pub(super) struct Steps {
@@ -169,6 +171,7 @@ pub(super) struct Replica {
     pub(super) other_heads: BTreeMap<Instance, Vec<u8>>,
     /// The number of parts of a batch for which there is space, unless all fit.
     pub(super) part_count_max: Option<i64>,
+    pub(super) is_full: bool,
     /// The records in the sync log.
     pub(super) logged_count: usize,
     /// While it is set, nothing becomes durable.
@@ -227,6 +230,13 @@ impl Replica {
         *reply = value.unwrap_or_default();
         if op == Op::Get {
             return Ran::Read;
+        }
+        if op == Op::Take && reply.is_empty() {
+            self.effects.absent.push((TOKEN, KEY.into()));
+            return Ran::Read;
+        } else if op == Op::Take {
+            self.effects.writes = Some((step.version, None));
+            return Ran::Wrote;
         }
         reply.push(b'x');
         self.effects.writes = Some((step.version, Some(reply.clone())));
@@ -345,7 +355,7 @@ impl Store for Replica {
     }
 
     fn lack_of_space(&mut self) -> Option<Reason> {
-        None
+        self.is_full.then_some(Reason::OutOfMemory)
     }
 
     fn is_corrupt(&mut self) -> bool {
