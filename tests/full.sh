@@ -86,6 +86,7 @@ done
 
 step "Porcupine and the microbenchmarks, briefly"
 cargo xtask histories --phase 1s
+cargo xtask histories --phase 1s --shared
 # `table` takes minutes without optimization.
 "${cargo_test[@]}" --bench={allocations,embedded,frames,group_commit,hit_rate,parser,signatures,sync_log}
 

@@ -50,7 +50,11 @@ jobs:
             run: for _ in $(seq 24); do as-root cargo xtask soak --minutes 5 --fault-every 8s; done
           - name: histories
             tier: full
-            run: for nodes in 3 5; do as-root cargo xtask histories --nodes "$nodes"; done
+            run: |
+              for nodes in 3 5; do
+                as-root cargo xtask histories --nodes "$nodes"
+                as-root cargo xtask histories --nodes "$nodes" --shared
+              done
           - name: black box
             tier: nightly
             run: |

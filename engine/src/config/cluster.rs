@@ -75,6 +75,9 @@ pub struct ClusterConfig {
     pub clock_drift_max: Duration,
     /// Lets the leader of a slot serve linearizable reads locally under a lease.
     pub has_read_leases: bool,
+    /// Number of busy slots on a core from which its commands use shared batches; `None` for never.
+    /// With few slots, a shared batch saves less than it waits for its predecessor.
+    pub shared_load_min: Option<u16>,
     /// Size per core, in bytes, of the buffer of recent writes from which a peer catches up after
     /// an outage.
     pub sync_log_bytes: usize,
@@ -146,6 +149,7 @@ impl ClusterConfig {
             request_timeout: Duration::ZERO,
             clock_drift_max: Duration::ZERO,
             has_read_leases: false,
+            shared_load_min: Some(256),
             sync_log_bytes: 0,
             probe_interval: Duration::ZERO,
             probe_timeout: Duration::ZERO,

@@ -263,6 +263,9 @@ pub const OPTIONS: &[OptionInfo] = options! {
     Cluster "read_leases": "true|false" = "false", cluster.has_read_leases: BOOLEAN,
         "let a slot's leader serve linearizable reads without messages; a failover waits for the \
          lease, up to max_clock_drift";
+    Cluster "shared_batches": "N|off" = "256", cluster.shared_load_min: Or("off", Number(0, 16_384)),
+        "number of busy slots on a core from which its commands for different slots are replicated \
+         together; 0 for always";
     Cluster "sync_log": "SIZE" = "16MiB", cluster.sync_log_bytes: Size(64 << 10, 16 << 30),
         "buffer of recent writes, from which a reconnected peer catches up";
     Cluster "repair_interval": "TIME" = "10min", cluster.repair_interval: POSITIVE_TIME,

@@ -36,8 +36,6 @@ use crate::runtime::node::CONTROL_CORE;
 /// This file exists while the node may have acknowledged writes that are not on disk. Finding it at
 /// startup means that the node was killed in that state.
 const DIRTY_MARKER: &str = "unsettled";
-/// With fewer busy slots, a shared batch would save less than it waits for its predecessor.
-const SHARED_LOAD_MIN: usize = 256;
 /// The name of the same file at all other times. It is renamed instead of deleted, because a full
 /// disk may have no space to create it again.
 const CLEAN_MARKER: &str = "settled";
@@ -258,7 +256,7 @@ impl ClusterNode {
             seed: random_u64(),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
-            shared_load_min: SHARED_LOAD_MIN,
+            shared_load_min: options.shared_load_min.map_or(usize::MAX, usize::from),
             migration_rate: options.repair_bandwidth,
         }
     }

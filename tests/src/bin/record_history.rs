@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use clap::{Arg, Command, value_parser};
+use clap::{Arg, ArgAction, Command, value_parser};
 use gridkv_tests::client::{encode, integer, items, text};
 use gridkv_tests::cluster::failover::{CallOutcome, FailoverClient};
 use gridkv_tests::cluster::{Cluster, Endpoint, Spec};
@@ -72,6 +72,8 @@ fn run_client(node: Endpoint, origin: Instant, is_done: &AtomicBool) -> Observed
 
 fn add_node(cluster: &mut Cluster, network: &mut Network) {
     let index = cluster.add_node(cluster.members.first().map(|it| it.address));
+    // Members with different numbers of shards divide the slots differently.
+    cluster.members[index].set("--cores", ["2", "2", "1"][index % 3]);
     network.attach(&mut cluster.members[index], index).expect("the node gets an address");
 }
 
@@ -101,9 +103,11 @@ fn inject(
     sleep(phase);
 }
 
-fn record_history(node_count: usize, phase: Duration) -> Vec<String> {
+fn record_history(node_count: usize, phase: Duration, is_shared: bool) -> Vec<String> {
     let mut network = Network::build(node_count as u8 + 1, 1).expect("root can create a network");
-    let mut cluster = Cluster::new(0, &Spec::file().with("--request-timeout 1s --pinned false"));
+    let sharing = if is_shared { "--shared-batches 0" } else { "--shared-batches off" };
+    let spec = Spec::file().with("--request-timeout 1s --pinned false").with(sharing);
+    let mut cluster = Cluster::new(0, &spec);
     (0..node_count).for_each(|_| add_node(&mut cluster, &mut network));
     cluster.start_all();
     let (origin, mut history) = (Instant::now(), Vec::new());
@@ -132,20 +136,25 @@ fn record_history(node_count: usize, phase: Duration) -> Vec<String> {
             (longest_ns / 1_000_000, errors.len(), errors.first().map_or("", |it| it));
         eprint_line(&format!("{fault}: others paused {pause} ms, {count} errors {first}"));
     }
+    let shared_count = cluster.shared_command_count();
+    eprint_line(&format!("{shared_count} commands ran in shared batches"));
+    assert_eq!(shared_count > 0, is_shared, "the history covers the requested kind of batch");
     history
 }
 
 fn main() {
     let nodes = Arg::new("nodes").long("nodes").value_name("N").default_value("3");
     let phase = Arg::new("phase").long("phase").value_name("DURATION").default_value("3s");
+    let shared = Arg::new("shared").long("shared").action(ArgAction::SetTrue);
     let matches = Command::new("record_history")
         .about("Prints a history of transfers on a cluster under faults.")
         .arg(nodes.value_parser(value_parser!(u8).range(3..=9)).help("initial number of nodes"))
         .arg(
             phase.value_parser(humantime::parse_duration).help("time before, in and after a fault"),
         )
+        .arg(shared.help("use shared batches whenever possible, instead of never"))
         .get_matches();
     let node_count: u8 = *matches.get_one("nodes").expect("the option has a default");
     let phase = *matches.get_one("phase").expect("the option has a default");
-    print_line(&record_history(node_count.into(), phase).join("\n"));
+    print_line(&record_history(node_count.into(), phase, matches.get_flag("shared")).join("\n"));
 }

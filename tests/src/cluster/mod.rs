@@ -207,6 +207,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the number of commands that the members have run in shared batches since they started.
+    pub fn shared_command_count(&mut self) -> u64 {
+        self.members.iter_mut().map(|it| it.metric("gridkv_cluster_shared_commands_total")).sum()
+    }
+
     /// Returns the client endpoint of each node.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(Member::endpoint).collect()

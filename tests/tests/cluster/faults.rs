@@ -145,16 +145,16 @@ fn erased_memory_node_is_filled_again() {
     assert!(cluster.members[2].metric("gridkv_cluster_anti_entropy_fetched_records_total") > 0);
 }
 
-/// So many slots are busy that they share their batches.
 #[test]
 #[ignore = "slow"]
 fn spread_increments_count_once_across_crashes() {
     const KEY_COUNT: usize = 2_000;
-    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut cluster = Cluster::start(3, &Spec::file().with("--shared-batches 0"));
     let lines = |command| (0..KEY_COUNT).map(move |key| format!("{command} counter{key}"));
     let increments: Vec<u8> = lines("INCR").flat_map(|it| encode_line(&it)).collect();
     // The least and the greatest value that each counter may have.
     let mut bounds = vec![(0, 0); KEY_COUNT];
+    let mut has_shared = false;
     for round in 0..6 {
         let (victim, mut client) = (round % 3, cluster.members[(round + 1) % 3].connect());
         for kills in [false, true] {
@@ -175,6 +175,8 @@ fn spread_increments_count_once_across_crashes() {
         }
         cluster.members[victim].start();
         cluster.wait_until_healthy();
+        has_shared |= cluster.shared_command_count() > 0;
     }
+    assert!(has_shared, "no batch was shared");
     assert!(bounds.iter().filter(|it| it.0 >= 6).count() > KEY_COUNT / 2, "most increments failed");
 }

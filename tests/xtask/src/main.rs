@@ -80,7 +80,11 @@ const TASKS: [(&str, &str, &str); 10] = [
     ("mutants", "checks that the tests catch each mutant: [NAME..]", r#"tests/mutants.sh "$@""#),
     ("miri", "checks concurrent reads of the table; requires nightly with Miri", MIRI),
     ("soak", "runs real nodes under load and faults; see --help", SOAK),
-    ("histories", "checks a real cluster with Porcupine, as root: [--nodes N]", HISTORIES),
+    (
+        "histories",
+        "checks a real cluster with Porcupine, as root: [--nodes N] [--shared]",
+        HISTORIES,
+    ),
     ("bench", "runs gridkv-bench on a build with line tables; see --help", BENCH),
 ];
 

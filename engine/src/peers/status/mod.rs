@@ -572,6 +572,7 @@ impl ClusterMetrics {
             ),
             counter("consensus_rounds_total", "Consensus rounds.", stats.rounds),
             counter("leader_commands_total", "Commands run as a slot leader.", stats.round_ops),
+            counter("shared_commands_total", "Commands run in shared batches.", stats.shared_ops),
             counter("elections_won_total", "Slot leader elections won.", stats.takeovers),
             counter("forwarded_total", "Commands forwarded.", self.forwarded_count),
             counter("consensus_retries_total", "Consensus retries.", stats.retries),
