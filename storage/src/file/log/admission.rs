@@ -108,7 +108,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a record may start a new segment now.
     pub(super) fn may_roll(&self, bytes: usize, priority: Priority) -> bool {
-        if let Some((file, record_bytes)) = self.claims.redeemed()
+        if let Some((file, record_bytes)) = self.oversized.claims.redeemed()
             && self.needs_oversized(bytes)
         {
             return (self.spare, bytes, priority) == (Some(file), record_bytes, Priority::Deletion);
@@ -129,7 +129,7 @@ impl<D: Disk> Wal<D> {
             self.starved = self.starved.max(Some((priority, bytes)));
         }
         let is_coming = |(number, file): (_, &FileMeta)| {
-            let is_free = file.state == FileState::Free && !self.claims.holds(number);
+            let is_free = file.state == FileState::Free && !self.oversized.claims.holds(number);
             let has_header = file.state == FileState::Preparing && file.id != SegmentId(0);
             (has_header || is_free) && self.fits_file(file, bytes)
         };

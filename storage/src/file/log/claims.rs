@@ -89,7 +89,7 @@ impl<D: Disk> Wal<D> {
             return Err(AppendError::Unwritable);
         }
         self.insert_claim(part, bytes, Some(self.now + RETRY_TIME));
-        if self.claims.by_part[&part].file.is_some() {
+        if self.oversized.claims.by_part[&part].file.is_some() {
             Ok(())
         } else {
             Err(self.request_file(bytes))
@@ -102,33 +102,39 @@ impl<D: Disk> Wal<D> {
     }
 
     fn insert_claim(&mut self, part: HeadKey, record_bytes: usize, expires_at: Option<Instant>) {
-        if self.claims.by_part.get(&part).is_some_and(|it| it.record_bytes != record_bytes) {
+        if self
+            .oversized
+            .claims
+            .by_part
+            .get(&part)
+            .is_some_and(|it| it.record_bytes != record_bytes)
+        {
             self.release_claim(part);
         }
         let new = Claim { record_bytes, file: None, expires_at };
-        self.claims.by_part.entry(part).or_insert(new).expires_at = expires_at;
+        self.oversized.claims.by_part.entry(part).or_insert(new).expires_at = expires_at;
         self.meet_claims();
     }
 
     pub(in crate::file) fn release_claim(&mut self, part: HeadKey) {
-        if let Some(file) = self.claims.by_part.remove(&part).and_then(|it| it.file) {
+        if let Some(file) = self.oversized.claims.by_part.remove(&part).and_then(|it| it.file) {
             self.push_free(file);
         }
     }
 
     /// Gives free files to the claims that have none, and updates the totals.
     pub(super) fn meet_claims(&mut self) {
-        let mut claims = std::mem::take(&mut self.claims.by_part);
+        let mut claims = std::mem::take(&mut self.oversized.claims.by_part);
         for claim in claims.values_mut().filter(|it| it.file.is_none()) {
             claim.file = self.smallest_free(claim.record_bytes).map(|at| self.free.swap_remove(at));
         }
-        self.claims.by_part = claims;
+        self.oversized.claims.by_part = claims;
         self.update_totals();
     }
 
     /// Has the file of a committed record become the next segment. Returns false if it has none.
     pub(super) fn redeem_claim(&mut self, bytes: usize) -> bool {
-        let Claims { by_part, redeemed } = &mut self.claims;
+        let Claims { by_part, redeemed } = &mut self.oversized.claims;
         if redeemed.is_some_and(|it| it.record_bytes == bytes) {
             return true;
         }
@@ -147,13 +153,13 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true until the file of a redeemed claim is ready.
     pub(super) fn is_redeeming(&self) -> bool {
-        self.claims.redeemed().is_some_and(|(file, _)| self.spare != Some(file))
+        self.oversized.claims.redeemed().is_some_and(|(file, _)| self.spare != Some(file))
     }
 
     /// Ends the claims whose callers have not returned. Their time runs only while they could.
     #[inline]
     pub(super) fn expire_claims(&mut self) {
-        if self.claims.by_part.is_empty() && self.claims.redeemed.is_none() {
+        if self.oversized.claims.by_part.is_empty() && self.oversized.claims.redeemed.is_none() {
             return;
         }
         let (now, is_redeeming) = (self.now, self.is_redeeming());
@@ -163,8 +169,9 @@ impl<D: Disk> Wal<D> {
                 claim.expires_at.map(|at| if must_wait { now + RETRY_TIME } else { at });
             claim.expires_at.is_some_and(|at| at <= now)
         };
-        self.claims.redeemed.take_if(|it| has_expired(it, is_redeeming));
-        let expired = self.claims.by_part.extract_if(.., |_, it| has_expired(it, is_preparing));
+        self.oversized.claims.redeemed.take_if(|it| has_expired(it, is_redeeming));
+        let expired =
+            self.oversized.claims.by_part.extract_if(.., |_, it| has_expired(it, is_preparing));
         let files: Vec<_> = expired.filter_map(|(_, it)| it.file).collect();
         files.into_iter().for_each(|file| self.push_free(file));
     }

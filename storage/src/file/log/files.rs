@@ -124,7 +124,7 @@ impl<D: Disk> Wal<D> {
         if self.is_closed || self.is_preparing {
             return;
         }
-        match self.claims.redeemed() {
+        match self.oversized.claims.redeemed() {
             Some((file, _)) if self.is_redeeming() => return self.replace_spare(file),
             // The spare must stay until its record is written.
             Some(_) => return,
@@ -180,8 +180,10 @@ impl<D: Disk> Wal<D> {
     /// Returns the time at which to retry creating a file, if one is still needed.
     pub(super) fn create_due_at(&self) -> Option<Instant> {
         let is_needed = self.needs_new_file() || self.oversized.requested_bytes.is_some();
-        let is_waiting =
-            is_needed && !self.is_closed && !self.is_preparing && self.claims.redeemed().is_none();
+        let is_waiting = is_needed
+            && !self.is_closed
+            && !self.is_preparing
+            && self.oversized.claims.redeemed().is_none();
         if is_waiting { self.full_until.or(self.create_retry_at) } else { None }
     }
 
@@ -274,7 +276,7 @@ impl<D: Disk> Wal<D> {
         *self.file_mut(file) = FileMeta::new(FileState::Free, SegmentId(0), bytes);
         assert!(!self.free.contains(&file), "the file is already on the free list");
         self.free.push(file);
-        self.claims.on_reassigned(file);
+        self.oversized.claims.on_reassigned(file);
         self.meet_claims();
     }
 
@@ -428,7 +430,7 @@ impl<D: Disk> Wal<D> {
     /// Makes every free file an empty segment, blocking the caller. Its old header may state where
     /// the segment ends that is about to be resumed. A free header would let segment numbers repeat.
     pub(in crate::file) fn reset_free_headers(&mut self) -> io::Result<()> {
-        for file in self.free.iter().copied().chain(self.claims.files()) {
+        for file in self.free.iter().copied().chain(self.oversized.claims.files()) {
             if !self.disk.is_hard_linked(file) {
                 let header = self.header(Some(self.next_segment), self.file(file).bytes);
                 self.next_segment.0 += 1;

@@ -56,7 +56,6 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::claims::Claims;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 pub(super) use self::ledger::{LedgerFile, LedgerWriter};
@@ -225,7 +224,6 @@ pub(super) struct Wal<D> {
     /// Size of a record that did not fit and needs the next segment.
     waiting_record_bytes: Option<usize>,
     oversized: Oversized,
-    claims: Claims,
     reserved: Reserved,
     /// Size of the next new file.
     next_file_bytes: usize,
@@ -330,7 +328,6 @@ impl<D: Disk> Wal<D> {
             is_preparing: false,
             waiting_record_bytes: None,
             oversized: Oversized::default(),
-            claims: Claims::default(),
             reserved: Reserved::default(),
             next_segment: SegmentId(recovered.segment_max.0 + 1),
             open_commit: None,
@@ -435,7 +432,7 @@ impl<D: Disk> Wal<D> {
     /// Makes a prepared file the active segment.
     fn activate(&mut self, file: FileId) {
         assert!(self.active.is_none() && self.open_commit.is_none(), "only one segment is active");
-        self.claims.on_reassigned(file);
+        self.oversized.claims.on_reassigned(file);
         let FileMeta { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = FileMeta::new(FileState::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;

@@ -16,6 +16,7 @@
 
 use gridkv_cluster::Instant;
 
+use super::claims::Claims;
 use super::{AppendError, DISK_FULL_RETRY, FileMeta, Priority, Wal, capacity};
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, SEGMENT_BYTES_MIN, toc_bytes};
@@ -31,6 +32,7 @@ pub(super) struct Oversized {
     refused_until: Instant,
     /// True if a free oversized file has the newest header. It is kept until another is written.
     pub(super) needs_header: bool,
+    pub(super) claims: Claims,
 }
 
 impl<D: Disk> Wal<D> {
@@ -82,7 +84,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true while those who have requested an oversized segment must wait.
     pub(in crate::file) fn is_preparing_oversized(&self) -> bool {
-        let is_requested = match self.claims.redeemed() {
+        let is_requested = match self.oversized.claims.redeemed() {
             Some(_) => self.is_redeeming(),
             None => self.oversized.requested_bytes.is_some(),
         };
@@ -91,7 +93,7 @@ impl<D: Disk> Wal<D> {
 
     /// Takes the next step towards the claimed files, and a spare file for `bytes` bytes of records.
     pub(super) fn prepare_oversized(&mut self, bytes: usize) {
-        let claimed = self.claims.unmet_bytes();
+        let claimed = self.oversized.claims.unmet_bytes();
         let file_bytes =
             self.file_bytes_for(claimed.unwrap_or(bytes)).next_multiple_of(SEGMENT_BYTES_MIN);
         match claimed {
@@ -129,7 +131,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn refuse_oversized(&mut self) {
         let bytes = self.oversized.requested_bytes.take();
         self.oversized.needs_segment = false;
-        self.claims.drop_unmet();
+        self.oversized.claims.drop_unmet();
         tracing::warn!(bytes, "the disk has no space for a write that exceeds the segment size");
         self.oversized.refused_until = self.now + DISK_FULL_RETRY;
     }

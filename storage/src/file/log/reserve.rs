@@ -50,7 +50,7 @@ impl<D: Disk> Wal<D> {
         let mut totals = FileTotals::default();
         for (number, file) in self.numbered_files() {
             match file.state {
-                FileState::Free if self.claims.holds(number) => continue,
+                FileState::Free if self.oversized.claims.holds(number) => continue,
                 FileState::Preparing if file.id == SegmentId(0) => continue,
                 FileState::Releasing | FileState::Damaged => continue,
                 _ if file.has_records() => {
