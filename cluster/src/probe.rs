@@ -6,7 +6,7 @@
 //! branch. A probe compiles to nothing unless debug assertions or the `probes` feature, which the
 //! simulator enables, are on.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 /// True if probes are enabled.
@@ -14,6 +14,7 @@ pub const IS_ON: bool = cfg!(any(debug_assertions, feature = "probes"));
 
 thread_local! {
     static COUNTS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
+    static ARE_PEERS_CORRECT: Cell<bool> = const { Cell::new(true) };
 }
 
 /// Increments the named counter if the condition holds.
@@ -35,6 +36,18 @@ pub fn count(name: &'static str) {
 #[must_use]
 pub fn take() -> BTreeMap<&'static str, u64> {
     COUNTS.take()
+}
+
+/// Declares that this thread forges messages. That disables the invariants that assume correct peers,
+/// and leaves the assertions of a release build.
+pub fn allow_forged_messages() {
+    ARE_PEERS_CORRECT.set(false);
+}
+
+/// Returns true if the invariants that assume correct peers should be checked.
+#[inline]
+pub(crate) fn checks_protocol() -> bool {
+    IS_ON && ARE_PEERS_CORRECT.get()
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ impl<R: Request> Slots<R> {
             node,
             host,
         };
-        let before = probe::IS_ON.then(|| driver.position());
+        let before = probe::checks_protocol().then(|| driver.position());
         driver.check_term();
         driver.on_event(event);
         driver.advance();

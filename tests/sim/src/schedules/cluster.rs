@@ -650,6 +650,7 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn wrong_messages_cause_no_panic() {
+        gridkv_cluster::probe::allow_forged_messages();
         let mut count = 0;
         for seed in 0..500 {
             let (mut cluster, mut rng) = (Cluster::new(seed), Rng::with_seed(seed));
