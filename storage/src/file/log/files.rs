@@ -194,16 +194,21 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the index of the largest file in the free list. Oversized files are a last resort.
     fn largest_free(&self) -> Option<usize> {
-        let rank = |file: &FileMeta| (!self.is_oversized(file), file.bytes);
-        (0..self.free.len()).max_by_key(|at| rank(self.file(self.free[*at])))
+        (0..self.free.len()).max_by_key(|at| {
+            let file = self.file(self.free[*at]);
+            let ends_wait = self.cannot_create_file() && self.is_large_enough(self.free[*at]);
+            (ends_wait, !self.is_oversized(file), file.bytes)
+        })
     }
 
-    /// Takes the largest free file, if it is large enough.
+    /// Takes the largest free file, if it is large enough. On a full disk, it need only be larger than the
+    /// spare, so that a record for which there is no file does not hold up the others.
     fn take_free(&mut self) -> Option<FileId> {
         loop {
             let largest = self.largest_free()?;
             let file = self.free[largest];
-            if !self.is_large_enough(file) {
+            let is_larger = self.spare.is_none_or(|it| self.file(it).bytes < self.file(file).bytes);
+            if !(self.is_large_enough(file) || (self.cannot_create_file() && is_larger)) {
                 return None;
             }
             self.free.swap_remove(largest);
