@@ -179,8 +179,11 @@ fn accept_loop(
     // as the cores.
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
-        let timeout =
-            service.pre_auth.expire().map(|timeout| timeout.max(Duration::from_millis(1)));
+        let polled_at = Instant::now();
+        let timeout = service
+            .pre_auth
+            .timeout(polled_at)
+            .map(|timeout| timeout.max(Duration::from_millis(1)));
         match pending.wait(timeout) {
             Ok(PollResult { ready, closed }) => {
                 for connection in ready {
@@ -196,6 +199,8 @@ fn accept_loop(
                 std::thread::sleep(ACCEPT_BACKOFF);
             }
         }
+        // The time for which this thread has not run since then is no client's delay.
+        service.pre_auth.expire(polled_at);
         for _ in 0..ACCEPT_BATCH_MAX {
             match listener.accept() {
                 Ok((stream, client)) => admit(stream, client, &mut pending, service),

@@ -36,6 +36,8 @@ struct State {
     /// Connections whose probe was passed to a thread. Once the thread has read the probe, peeking
     /// at the socket no longer finds it.
     probes: BTreeSet<u64>,
+    /// Connections whose complete request, of any kind, was passed to a thread.
+    requests: BTreeSet<u64>,
     next_id: u64,
 }
 
@@ -72,6 +74,7 @@ impl PreAuthClients {
             unauthenticated: PreAuth::new(LIMITS),
             sockets: BTreeMap::new(),
             probes: BTreeSet::new(),
+            requests: BTreeSet::new(),
             next_id: 0,
         };
         Self { state: Mutex::new(state), on_eviction: Condvar::new() }
@@ -101,20 +104,34 @@ impl PreAuthClients {
     pub(super) fn on_request(&self, id: u64) {
         let mut state = self.lock();
         state.unauthenticated.on_data(id);
+        state.requests.insert(id);
         if state.sockets.get(&id).is_some_and(has_probe) {
             state.probes.insert(id);
         }
     }
 
-    /// Closes the connections whose deadline has passed. Returns the time until the next deadline.
-    pub(super) fn expire(&self) -> Option<Duration> {
+    /// Closes the connections whose deadline has passed.
+    ///
+    /// The requests that had arrived by `now` must have been [recorded](Self::on_request).
+    pub(super) fn expire(&self, now: Instant) {
         let mut state = self.lock();
-        let now = Instant::now();
-        let expired = state.unauthenticated.expire(now);
-        // On a busy machine a probe may reach its deadline while waiting for its thread.
+        let mut expired = Vec::new();
+        for id in state.unauthenticated.expire(now) {
+            // On a busy machine a request may reach its deadline while waiting for its thread.
+            if state.requests.contains(&id) && !state.probes.contains(&id) {
+                let origin = Origin { address: None, is_known: false };
+                expired.extend(state.unauthenticated.admit(now, id, origin));
+            } else {
+                expired.push(id);
+            }
+        }
         let expired = state.readmit_probes(now, expired);
         self.evict(&mut state, now, expired);
-        state.unauthenticated.poll_timeout().map(|at| at.saturating_duration_since(now))
+    }
+
+    /// Returns the time from `now` until the next deadline.
+    pub(super) fn timeout(&self, now: Instant) -> Option<Duration> {
+        self.lock().unauthenticated.poll_timeout().map(|at| at.saturating_duration_since(now))
     }
 
     /// Shuts down the sockets of evicted connections and wakes their delayed threads.
@@ -139,6 +156,7 @@ impl PreAuthClients {
         let mut state = self.lock();
         state.sockets.remove(&id);
         state.probes.remove(&id);
+        state.requests.remove(&id);
         state.unauthenticated.remove(id)
     }
 
@@ -156,6 +174,18 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 
     use super::*;
+
+    #[test]
+    fn complete_request_outlasts_its_deadline() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let clients = PreAuthClients::new();
+        let ids = [(); 2]
+            .map(|()| clients.admit(&TcpStream::connect(address).unwrap(), address).unwrap());
+        clients.on_request(ids[0]);
+        clients.expire(Instant::now() + 2 * LIMITS.auth_timeout);
+        assert_eq!(ids.map(|id| clients.release(id)), [true, false]);
+    }
 
     /// The thread has read the request but is descheduled while unauthenticated connections fill
     /// all slots.
