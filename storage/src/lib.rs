@@ -68,8 +68,9 @@ pub use arena::{ReceiveBuffer, ReceivePool};
 pub use backend::{
     Accepted, Applied, DataLoss, DiskOptions, Durability, Entry, Error, Eviction, HeadKey,
     KeyOrder, KeyRange, Keyspace, Log, LogPosition, LogStats, Lookup, LossPolicy, Observer, OnDisk,
-    Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
-    SHARED_VALUE_BYTES_MIN, Stats, Step, Storage, StoreEvent, Ticket, Tombstones, shared,
+    Options, Patch, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, RemovalCause, Replicable,
+    Reporting, Reserve, SHARED_VALUE_BYTES_MIN, Stats, Step, Storage, StoreEvent, Ticket,
+    Tombstones, shared,
 };
 pub use bytes::Bytes;
 pub use cpu::prefetch;

@@ -14,6 +14,8 @@ pub struct HeadKey {
 impl HeadKey {
     /// The part that is the shared head of the cohort which starts with the slot.
     pub const SHARED: u16 = u16::MAX;
+    /// The part that is reserved for the store itself.
+    pub const AMENDMENT: u16 = u16::MAX - 1;
 }
 
 impl From<Slot> for HeadKey {

@@ -438,8 +438,15 @@ pub trait Replicable {
     /// # Errors
     ///
     /// Any [`Error`] except [`Error::OutOfMemory`]; the head is unchanged. On a full disk, a head
-    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion, unless it is a part.
+    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion, unless it is a part. So is
+    /// a larger one of which only the last bytes change, as they do in an election.
     fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error>;
+
+    /// Returns true if a batch of about `bytes` bytes is too large for the reserve. The store sets space
+    /// aside for it only if it is logged with whole records, in the head of its own slot.
+    fn exceeds_reserve(&self, _bytes: usize) -> bool {
+        false
+    }
 
     /// Checks that the memory suffices for a batch that is admitted in parts and applied later.
     /// `earlier` is the result for its previous part, or 0. A store without a limit need not check.

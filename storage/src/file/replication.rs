@@ -69,6 +69,11 @@ impl<D: Disk> Replicable for FileStorage<D> {
         self.append_head(key, head)
     }
 
+    fn exceeds_reserve(&self, bytes: usize) -> bool {
+        // The margin covers the other fields of a head.
+        self.log.needs_claim(bytes + bytes / 16)
+    }
+
     fn admit_growth(
         &mut self,
         part: &[(Token, Mutation<'_>)],

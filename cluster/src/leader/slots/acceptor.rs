@@ -244,9 +244,13 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.apply_open_batch()?;
             }
         }
-        let mut stored =
-            StoredHead { state: *state, are_deltas: changes.are_deltas, attached: None };
-        stored.state.batch.records = changes.records;
+        let mut stored = StoredHead { state: *state, are_deltas: &[], attached: None };
+        let bytes = state.batch.records.bytes().len() + state.batch.receipts.bytes().len();
+        if !self.host.exceeds_reserve(bytes) {
+            (stored.state.batch.records, stored.are_deltas) = (changes.records, changes.are_deltas);
+        } else if self.is_shared {
+            return Err(RecordError::Refused(Reason::TooLarge));
+        }
         self.host.put_head(self.instance(), Some(&stored))?;
         self.state.sharing.detach();
         self.state.head.install(self.now.at, state, records);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::outbox::{Address, Sender};
+use super::progress::LARGE_HEAD_BYTES;
 use super::state::{InFlight, Leader, PendingGroup, Phase};
 use super::{Current, Host, SlotDriver};
 use crate::leader::route::may_lead;
@@ -214,8 +215,9 @@ impl<H: Host> SlotDriver<'_, H> {
             |bytes: &'h [u8]| HeadState::unpack(&mut &*bytes).expect("the head was validated");
         let is_unwanted = |bytes: &'h [u8]| {
             let head = unpack(bytes);
-            let is_large = head.batch.parts.is_some() && !self.has_abandoned(&head);
-            is_large
+            let is_large =
+                head.batch.parts.is_some() || head.batch.records.bytes().len() >= LARGE_HEAD_BYTES;
+            (is_large && !self.has_abandoned(&head))
                 || (head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch())
         };
         let can_ignore = round

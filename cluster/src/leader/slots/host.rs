@@ -87,6 +87,10 @@ pub trait Store {
     /// Like [`Store::put_head`], for the part with a `number` above 0.
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result;
 
+    /// Returns true if the store must set space aside for a batch of about `bytes` bytes. For that, the
+    /// batch must be logged with whole records, in the head of its own slot.
+    fn exceeds_reserve(&mut self, bytes: usize) -> bool;
+
     /// Returns true if there is a write-ahead log.
     fn has_log(&self) -> bool;
 

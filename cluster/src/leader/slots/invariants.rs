@@ -123,7 +123,9 @@ impl<H: Host> SlotDriver<'_, H> {
             Phase::PrepareFirst(_) => assert!(self.is_shared, "a cohort starts first terms (S6)"),
             Phase::Accept(_) => {
                 let (ballot, receipts) = (head.accepted(), head.batch().receipts);
-                assert!(head.is_open(), "a batch is open until a quorum has it (C3)");
+                // A request to the acceptor may apply the last part before the round ends (L3).
+                let has_quorum = round.votes.has_quorum();
+                assert!(head.is_open() || has_quorum, "a batch is open until a quorum has it (C3)");
                 assert_eq!(ballot.term, leader.term, "the batch in flight is in the head (C3)");
                 assert_ne!(ballot.is_opening(), leader.is_serving, "a term opens once (C2)");
                 assert_eq!(sharing.attached, None, "a batch of its own detaches a slot (S3)");

@@ -11,6 +11,7 @@ use crate::leader::{
 };
 use crate::model::archive::{List, pack_all};
 use crate::quorum::{OpError, OpId};
+use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
 
 /// Limits of a group. A larger command is sent alone.
@@ -23,6 +24,9 @@ pub(super) const NANOS_PER_BYTE: u64 = 30;
 const BACKOFF_MILLIS_MAX: u64 = 20;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
+/// Reports of progress extend the timeout of a request until this many have ended in a refusal. An election
+/// may otherwise be repeated forever, if a replica has no space for the open batch.
+const FUTILE_COUNT_MAX: u8 = 8;
 
 impl<H: Host> SlotDriver<'_, H> {
     /// Has a batch committed, even without commands. That elects a leader and settles all heads.
@@ -264,8 +268,10 @@ impl<H: Host> SlotDriver<'_, H> {
             return;
         };
         (group.sent_at, group.reported_at) = (self.now.at + patience, Some(self.now.at));
-        origin.progress_at = group.sent_at;
-        origin.queued_behind = Some(self.node.coordinator.allocate_id());
+        if origin.futile_count < FUTILE_COUNT_MAX {
+            origin.progress_at = group.sent_at;
+            origin.queued_behind = Some(self.node.coordinator.allocate_id());
+        }
         if !group.is_in_doubt {
             group.deadline = group.deadline.max(deadline);
         }
@@ -290,6 +296,11 @@ impl<H: Host> SlotDriver<'_, H> {
             return;
         };
         group.target = None;
+        if group.reported_at.is_some()
+            && matches!(reason, Decline::Failed(OpError::Refused(it)) if it != Reason::Epoch)
+        {
+            origin.futile_count = origin.futile_count.saturating_add(1);
+        }
         let has_become_doubtful = is_in_doubt && group.may_write && !group.is_in_doubt;
         group.is_in_doubt |= has_become_doubtful;
         probe!(has_become_doubtful, "a group is in doubt");
@@ -429,6 +440,6 @@ impl<H: Host> SlotDriver<'_, H> {
         let origin = &mut self.work.origin;
         (origin.route, origin.error, origin.retry_at, origin.timeout_count) =
             (Route::default(), None, Instant::ZERO, 0);
-        origin.queued_behind = None;
+        (origin.queued_behind, origin.futile_count) = (None, 0);
     }
 }

@@ -247,9 +247,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let used = head.parts.as_deref().into_iter().chain(&loose.staged).chain([&*list]);
         let unused = || used.flat_map(PartList::numbers).max().unwrap_or(0).checked_add(1);
         let number = loose.obsolete.last().copied().or_else(unused);
-        // The highest number is that of a shared head.
+        // The two highest numbers are reserved for a shared head and for the store.
         let number =
-            number.filter(|it| *it < u16::MAX).ok_or(RecordError::Refused(Reason::TooLarge))?;
+            number.filter(|it| *it < u16::MAX - 1).ok_or(RecordError::Refused(Reason::TooLarge))?;
         self.host
             .put_part(number, Some(&StoredPart { id: list.id, index: list.count(), bytes }))?;
         loose.obsolete.pop();

@@ -16,7 +16,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// written twice on each replica.
 const NANOS_PER_UNIT: u64 = 100;
 /// An election with smaller heads reports no progress.
-const LARGE_HEAD_BYTES: usize = 256 << 10;
+pub(super) const LARGE_HEAD_BYTES: usize = 256 << 10;
 /// Bounds the pause if a leader fails with a very large batch.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::outbox::Address;
 use super::state::{InFlight, PendingGroup, Phase};
 use super::{Attempt, Current, Host, SlotDriver};
-use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Records, SlotList, Witnesses};
+use crate::leader::{
+    Ballot, Changes, Decline, HeadState, LeaderBatch, Message, Records, SlotList, Witnesses,
+};
 use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
@@ -22,6 +24,17 @@ const FETCHED_COUNT_MAX: usize = 1_024;
 const WITNESSED_COUNT_MAX: usize = 100_000;
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
+
+/// Converts the failure to store what other replicas already have. The waiting command itself may need no
+/// space, so its origin should try another full replica.
+const fn as_lagging(error: RecordError) -> RecordError {
+    match error {
+        RecordError::Refused(Reason::DiskFull | Reason::OutOfMemory) => {
+            RecordError::Refused(Reason::Recovering)
+        }
+        error => error,
+    }
+}
 
 impl<H: Host> SlotDriver<'_, H> {
     /// Creates a round without sending it, and returns its ID.
@@ -172,11 +185,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 Err(RecordError::Refused(Reason::Drift)) => {
                     response = &Message::Refused(Reason::Drift);
                 }
-                // The command itself may need no space, so another full replica should try it.
-                Err(RecordError::Refused(Reason::DiskFull | Reason::OutOfMemory)) => {
-                    return Err(RecordError::Refused(Reason::Recovering));
-                }
-                result => result?,
+                result => result.map_err(as_lagging)?,
             },
             // No replica with a correct clock would accept that batch.
             Message::Promised(head) if head.is_open && self.observe(head.batch.time).is_err() => {
@@ -268,7 +277,10 @@ impl<H: Host> SlotDriver<'_, H> {
                 let Some((from, head)) = self.choose_head(round, heads).cloned() else {
                     return Ok(false);
                 };
-                self.open_term(from, &head)?;
+                let is_behind = HeadState::unpack(&mut &head[..])
+                    .is_some_and(|it| it.batch.id != self.state.head.batch().id);
+                self.open_term(from, &head)
+                    .map_err(|it| if is_behind { as_lagging(it) } else { it })?;
             }
             Phase::PrepareFirst(_) if has_quorum && round.votes.has_voted(self.local) => {
                 self.start_first_terms();

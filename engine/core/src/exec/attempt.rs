@@ -23,6 +23,7 @@ use gridkv_cluster::leader::Ballot;
 use gridkv_cluster::leader::slots::{self, LargeWrite, LongReply};
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
+use gridkv_storage::RESERVED_HEAD_BYTES_MAX;
 
 use super::large_write::Division;
 use super::task::{Step, Task};
@@ -49,11 +50,12 @@ pub(crate) const fn batch_work(count: usize, bytes: usize) -> usize {
     256 * count + bytes
 }
 
-/// Returns true if a leader keeps the reply to a read until its origin fetches it. No round paces such
-/// replies, so they would otherwise fill the link.
+/// Returns true if a leader keeps a reply until its origin fetches it. No round paces the replies to
+/// reads, so they would otherwise fill the link. That to a write would be logged again with each head.
 #[inline]
-pub(crate) fn is_long_read(view: &View, reply: &[u8], has_writes: bool) -> bool {
-    !has_writes && reply.len() > view.budget().limits().get().working.allowance_bytes
+pub(crate) fn is_long_reply(view: &View, reply: &[u8], has_writes: bool) -> bool {
+    reply.len() > RESERVED_HEAD_BYTES_MAX
+        || (!has_writes && reply.len() > view.budget().limits().get().working.allowance_bytes)
 }
 
 /// A command or a job on one shard.
@@ -421,7 +423,7 @@ impl Execution {
             self.division = Division::new(view, writes).filter(|_| *part != PartOutcome::Failed);
             let is_long = *part == PartOutcome::Reply
                 && (reply.len() > view.slice.piece_bytes()
-                    || is_long_read(view, reply, !writes.is_empty()));
+                    || is_long_reply(view, reply, !writes.is_empty()));
             self.reply_id = (is_long && view.is_in_batch()).then(OnceCell::new);
             // A large commit starts in an iteration of its own, and a leader announces it first.
             // A long reply may have to be staged before the last step.

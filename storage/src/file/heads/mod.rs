@@ -11,13 +11,16 @@
 //!   (40 bytes). An older head can therefore never reappear.
 //! - A corrupt record stays live until it is replaced, so every recovery reports it.
 
+mod amendment;
+
 use std::collections::BTreeMap;
 
-use gridkv_cluster::leader::{Records, StoredPart};
+use gridkv_cluster::leader::{Records, StoredHead, StoredPart};
 use gridkv_cluster::model::archive::Packed as _;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Mutation, Slot, Token, Version};
 
+use self::amendment::Base;
 use super::FileStorage;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
@@ -37,6 +40,8 @@ pub(super) struct HeadIndex {
     heads: Vec<Option<HeadMeta>>,
     head_count: usize,
     parts: BTreeMap<HeadKey, HeadMeta>,
+    /// The logged heads that are large enough to be amended.
+    bases: BTreeMap<Slot, Base>,
 }
 
 impl HeadIndex {
@@ -120,33 +125,60 @@ const fn to_append<'a>(key: HeadKey, mutation: &'a Mutation<'a>, priority: Prior
 
 impl<D: Disk> FileStorage<D> {
     pub(super) fn append_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
+        if key.part == 0
+            && let Some(base) = self.heads.bases.get(&key.slot)
+            && let Some(amendment) = head.and_then(|it| base.amendment_for(it))
+        {
+            let key = HeadKey { part: HeadKey::AMENDMENT, ..key };
+            return self.log_head(key, Some(&amendment), Priority::Deletion);
+        }
+        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
+        let claimed = head.and_then(|it| self.claimed_bytes(key, it));
+        if let Some(bytes) = claimed {
+            self.with_space(Priority::Client, |log, _| log.claim(key, bytes))?;
+        }
+        self.log_head(key, head, if is_small { Priority::Deletion } else { Priority::Repair })?;
+        self.on_head_logged(key, head.unwrap_or_default(), claimed);
+        Ok(())
+    }
+
+    fn log_head(
+        &mut self,
+        key: HeadKey,
+        head: Option<&[u8]>,
+        priority: Priority,
+    ) -> Result<(), Error> {
         let fields = [key.slot.number(), key.part].map(u16::to_le_bytes);
         let bytes = fields[..=usize::from(key.part > 0)].as_flattened();
         let mutation = Mutation::new(bytes, head, Version::ZERO);
         check_size(&mutation)?;
-        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
-        let priority = if is_small { Priority::Deletion } else { Priority::Repair };
-        let claimed = head.and_then(|it| self.oversized_record_bytes(key, it));
-        if let Some(bytes) = claimed {
-            self.with_space(Priority::Client, |log, _| log.claim(key, bytes))?;
-        }
         let location = self.append(&to_append(key, &mutation, priority))?;
         self.index_head(key, &mutation, location);
+        Ok(())
+    }
+
+    fn on_head_logged(&mut self, key: HeadKey, head: &[u8], claimed: Option<usize>) {
         match claimed {
             Some(bytes) => self.log.confirm_claim(key, bytes),
             None => self.log.release_claim(key),
         }
-        Ok(())
+        if key.part == 0 {
+            match Base::of(head) {
+                Some(base) => self.heads.bases.insert(key.slot, base),
+                None => self.heads.bases.remove(&key.slot),
+            };
+        }
     }
 
-    /// Returns the size of the largest record of a part, if it will need an oversized segment.
-    fn oversized_record_bytes(&self, key: HeadKey, head: &[u8]) -> Option<usize> {
-        if matches!(key.part, 0 | HeadKey::SHARED) || !self.log.needs_oversized(2 * head.len()) {
-            return None;
-        }
-        let records = Records::read(StoredPart::read(head)?.bytes)?;
-        let largest = records.iter().map(|it| record_bytes_max(payload_bytes(&it))).max();
-        largest.filter(|bytes| self.log.needs_oversized(*bytes))
+    /// Returns the size of the records of a head or a part, if one of them needs a file set aside.
+    fn claimed_bytes(&self, key: HeadKey, head: &[u8]) -> Option<usize> {
+        let records = match key.part {
+            _ if !self.log.needs_claim(2 * head.len()) => return None,
+            0 | HeadKey::SHARED => StoredHead::read(head)?.state.batch.records,
+            _ => Records::read(StoredPart::read(head)?.bytes)?,
+        };
+        let sizes = || records.iter().map(|it| record_bytes_max(payload_bytes(&it)));
+        sizes().any(|bytes| self.log.needs_claim(bytes)).then(|| sizes().sum())
     }
 
     /// Copies the record at `from` to the end of the WAL if it is live.
@@ -216,11 +248,18 @@ impl<D: Disk> FileStorage<D> {
             }
             reads.recycle(blocks);
         }
-        for (key, head) in &self.recovered_heads {
-            if let Some(bytes) = self.oversized_record_bytes(*key, head) {
-                self.log.confirm_claim(*key, bytes);
+        let mut heads = std::mem::take(&mut self.recovered_heads);
+        let amendments = heads.extract_if(.., |(key, _)| key.part == HeadKey::AMENDMENT);
+        let amendments: BTreeMap<_, _> = amendments.map(|(key, it)| (key.slot, it)).collect();
+        for (key, head) in &mut heads {
+            self.on_head_logged(*key, head, self.claimed_bytes(*key, head));
+            if let (0, Some(base), Some(amendment)) =
+                (key.part, self.heads.bases.get(&key.slot), amendments.get(&key.slot))
+            {
+                base.apply(amendment, head);
             }
         }
+        self.recovered_heads = heads;
         Ok(())
     }
 }

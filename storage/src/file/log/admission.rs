@@ -108,9 +108,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a record may start a new segment now.
     pub(super) fn may_roll(&self, bytes: usize, priority: Priority) -> bool {
-        if let Some((file, record_bytes)) = self.oversized.claims.redeemed()
-            && self.needs_oversized(bytes)
-        {
+        if let Some((file, record_bytes)) = self.oversized.claims.redeemed() {
             return (self.spare, bytes, priority) == (Some(file), record_bytes, Priority::Deletion);
         }
         self.spare.is_some_and(|spare| self.fits_file(self.file(spare), bytes))
@@ -119,9 +117,12 @@ impl<D: Disk> Wal<D> {
 
     /// Records that an append has no space, and returns its error.
     pub(super) fn reject(&mut self, bytes: usize, priority: Priority) -> AppendError {
-        if self.needs_oversized(bytes) {
-            let is_claimed = priority == Priority::Deletion && self.redeem_claim(bytes);
-            return if is_claimed { AppendError::Oversized } else { self.request_oversized(bytes) };
+        if priority == Priority::Deletion && self.needs_claim(bytes) && self.redeem_claim(bytes) {
+            return AppendError::Oversized;
+        } else if self.oversized.claims.redeemed().is_some() {
+            return AppendError::Busy;
+        } else if self.needs_oversized(bytes) {
+            return self.request_oversized(bytes);
         }
         self.waiting_record_bytes = self.waiting_record_bytes.max(Some(bytes));
         let is_request = !matches!(priority, Priority::Client | Priority::Compaction);

@@ -1,13 +1,14 @@
-//! Claims: files that are set aside for the [oversized](super::oversized) records of open batches.
+//! Claims: files that are set aside for the long records of open batches.
 //!
-//! A replica logs such a record twice: in a part before it votes, and again when the batch has committed.
-//! The second write must not be refused, and no file of the [reserve](super::reserve) is large enough.
+//! A replica logs such a record twice: in a head or a part before it votes, and again when the batch has
+//! committed. The second write must not be refused, but the [reserve](super::reserve) may consist of files
+//! that are too small for it.
 //!
 //! ```text
-//!   claim -> create the file -> log the part -> confirm -> redeem: the file becomes the spare -> release
+//!   claim -> create the file -> log the head -> confirm -> redeem: the file becomes the spare -> release
 //! ```
 //!
-//! Recovery derives the claims from the parts, and finds their files among the free ones.
+//! Recovery derives the claims from the heads and parts, and finds their files among the free ones.
 //!
 //! # Invariants
 //!
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-use super::{AppendError, Wal};
+use super::{AppendError, FIRST_FILE_BYTES, Priority, Wal, capacity};
 use crate::backend::HeadKey;
 use crate::disk::{Disk, FileId};
 
@@ -27,22 +28,29 @@ const RETRY_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Claims {
-    by_part: BTreeMap<HeadKey, Claim>,
+    by_head: BTreeMap<(Stage, HeadKey), Claim>,
     /// The claim whose file is becoming the next segment.
     redeemed: Option<Claim>,
+}
+
+/// A logged head keeps its claim until its successor is logged, and is the first to get a free file.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Logged,
+    Requested,
 }
 
 #[derive(Clone, Copy)]
 struct Claim {
     record_bytes: usize,
     file: Option<FileId>,
-    /// `None` while its part is in the log.
+    /// `None` while its head is in the log.
     expires_at: Option<Instant>,
 }
 
 impl Claims {
     pub(super) fn files(&self) -> impl Iterator<Item = FileId> {
-        self.by_part.values().chain(&self.redeemed).filter_map(|it| it.file)
+        self.by_head.values().chain(&self.redeemed).filter_map(|it| it.file)
     }
 
     /// Returns true if a free file is set aside.
@@ -50,13 +58,13 @@ impl Claims {
         self.files().any(|it| it == file)
     }
 
-    /// Returns the size of a record whose part waits for a file.
+    /// Returns the size of a record whose head waits for a file.
     pub(super) fn unmet_bytes(&self) -> Option<usize> {
-        self.by_part.values().find(|it| it.is_unmet()).map(|it| it.record_bytes)
+        self.by_head.values().find(|it| it.is_unmet()).map(|it| it.record_bytes)
     }
 
     pub(super) fn drop_unmet(&mut self) {
-        self.by_part.retain(|_, it| !it.is_unmet());
+        self.by_head.retain(|_, it| !it.is_unmet());
     }
 
     /// Returns the file that is becoming the next segment, and the size of the record that it is for.
@@ -77,10 +85,15 @@ impl Claim {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Sets a file aside for a record of `bytes` bytes, whose `part` is about to be logged.
+    /// Returns true if a record of `bytes` bytes does not fit into every empty file.
+    pub(in crate::file) fn needs_claim(&self, bytes: usize) -> bool {
+        self.file_bytes_for(bytes) > self.segment_bytes.min(FIRST_FILE_BYTES)
+    }
+
+    /// Sets a file aside for a record of `bytes` bytes, whose `head` is about to be logged.
     pub(in crate::file) fn claim(
         &mut self,
-        part: HeadKey,
+        head: HeadKey,
         bytes: usize,
     ) -> Result<(), AppendError> {
         if self.has_failed {
@@ -88,58 +101,70 @@ impl<D: Disk> Wal<D> {
         } else if self.is_blocked() {
             return Err(AppendError::Unwritable);
         }
-        self.insert_claim(part, bytes, Some(self.now + RETRY_TIME));
-        if self.oversized.claims.by_part[&part].file.is_some() {
+        let key = (Stage::Requested, head);
+        self.replace_claim(key, bytes, Some(self.now + RETRY_TIME));
+        if self.oversized.claims.by_head[&key].file.is_some() {
             Ok(())
         } else {
             Err(self.request_file(bytes))
         }
     }
 
-    /// Keeps a file for a record of `bytes` bytes until the claim of its `part` is released.
-    pub(in crate::file) fn confirm_claim(&mut self, part: HeadKey, bytes: usize) {
-        self.insert_claim(part, bytes, None);
+    /// Keeps a file for a record of `bytes` bytes until the claim of its `head` is released.
+    pub(in crate::file) fn confirm_claim(&mut self, head: HeadKey, bytes: usize) {
+        if let Some(requested) = self.oversized.claims.by_head.remove(&(Stage::Requested, head))
+            && let Some(Claim { file: Some(replaced), .. }) =
+                self.oversized.claims.by_head.insert((Stage::Logged, head), requested)
+        {
+            self.push_free(replaced);
+        }
+        self.replace_claim((Stage::Logged, head), bytes, None);
     }
 
-    fn insert_claim(&mut self, part: HeadKey, record_bytes: usize, expires_at: Option<Instant>) {
-        if self
-            .oversized
-            .claims
-            .by_part
-            .get(&part)
-            .is_some_and(|it| it.record_bytes != record_bytes)
-        {
-            self.release_claim(part);
-        }
-        let new = Claim { record_bytes, file: None, expires_at };
-        self.oversized.claims.by_part.entry(part).or_insert(new).expires_at = expires_at;
+    /// The new claim keeps the file of the old one if that is large enough.
+    fn replace_claim(
+        &mut self,
+        key: (Stage, HeadKey),
+        record_bytes: usize,
+        expires_at: Option<Instant>,
+    ) {
+        let mut old = self.oversized.claims.by_head.get(&key).and_then(|it| it.file);
+        let file = old.take_if(|it| self.fits_file(self.file(*it), record_bytes));
+        self.oversized.claims.by_head.insert(key, Claim { record_bytes, file, expires_at });
+        old.into_iter().for_each(|file| self.push_free(file));
         self.meet_claims();
     }
 
-    pub(in crate::file) fn release_claim(&mut self, part: HeadKey) {
-        if let Some(file) = self.oversized.claims.by_part.remove(&part).and_then(|it| it.file) {
+    pub(in crate::file) fn release_claim(&mut self, head: HeadKey) {
+        let claim = self.oversized.claims.by_head.remove(&(Stage::Logged, head));
+        if let Some(file) = claim.and_then(|it| it.file) {
             self.push_free(file);
         }
     }
 
     /// Gives free files to the claims that have none, and updates the totals.
     pub(super) fn meet_claims(&mut self) {
-        let mut claims = std::mem::take(&mut self.oversized.claims.by_part);
-        for claim in claims.values_mut().filter(|it| it.file.is_none()) {
-            claim.file = self.smallest_free(claim.record_bytes).map(|at| self.free.swap_remove(at));
-        }
-        self.oversized.claims.by_part = claims;
         self.update_totals();
+        let unmet = self.oversized.claims.by_head.iter().filter(|(_, it)| it.file.is_none());
+        for (key, claim) in unmet.map(|(key, it)| (*key, *it)).collect::<Vec<_>>() {
+            let Some(at) = self.smallest_free(claim.record_bytes) else { continue };
+            let rest = self.writable_bytes() - capacity(self.file(self.free[at]));
+            if key.0 == Stage::Logged || rest >= self.reserved_bytes(Priority::Repair) {
+                let file = Some(self.free.swap_remove(at));
+                self.oversized.claims.by_head.insert(key, Claim { file, ..claim });
+                self.update_totals();
+            }
+        }
     }
 
-    /// Has the file of a committed record become the next segment. Returns false if it has none.
+    /// Has a claimed file become the next segment. Returns false if none is large enough.
     pub(super) fn redeem_claim(&mut self, bytes: usize) -> bool {
-        let Claims { by_part, redeemed } = &mut self.oversized.claims;
+        let Claims { by_head, redeemed } = &mut self.oversized.claims;
         if redeemed.is_some_and(|it| it.record_bytes == bytes) {
             return true;
         }
         let confirmed =
-            by_part.values_mut().filter(|it| it.file.is_some() && it.expires_at.is_none());
+            by_head.values_mut().filter(|it| it.file.is_some() && it.expires_at.is_none());
         let fitting = confirmed.filter(|it| it.record_bytes >= bytes);
         let Some(claim) = fitting.min_by_key(|it| it.record_bytes) else { return false };
         let expires_at = Some(self.now + RETRY_TIME);
@@ -159,7 +184,7 @@ impl<D: Disk> Wal<D> {
     /// Ends the claims whose callers have not returned. Their time runs only while they could.
     #[inline]
     pub(super) fn expire_claims(&mut self) {
-        if self.oversized.claims.by_part.is_empty() && self.oversized.claims.redeemed.is_none() {
+        if self.oversized.claims.by_head.is_empty() && self.oversized.claims.redeemed.is_none() {
             return;
         }
         let (now, is_redeeming) = (self.now, self.is_redeeming());
@@ -171,7 +196,7 @@ impl<D: Disk> Wal<D> {
         };
         self.oversized.claims.redeemed.take_if(|it| has_expired(it, is_redeeming));
         let expired =
-            self.oversized.claims.by_part.extract_if(.., |_, it| has_expired(it, is_preparing));
+            self.oversized.claims.by_head.extract_if(.., |_, it| has_expired(it, is_preparing));
         let files: Vec<_> = expired.filter_map(|(_, it)| it.file).collect();
         files.into_iter().for_each(|file| self.push_free(file));
     }

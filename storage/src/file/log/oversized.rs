@@ -98,7 +98,8 @@ impl<D: Disk> Wal<D> {
             self.file_bytes_for(claimed.unwrap_or(bytes)).next_multiple_of(SEGMENT_BYTES_MIN);
         match claimed {
             Some(_) if self.cannot_create_file() => self.refuse_oversized(),
-            Some(_) => self.create(file_bytes),
+            Some(bytes) if self.needs_oversized(bytes) => self.create(file_bytes),
+            Some(_) => self.create(file_bytes.next_power_of_two()),
             None if self.oversized.needs_segment => self.prepare_segment(bytes, file_bytes),
             None => self.oversized.requested_bytes = None,
         }
@@ -132,7 +133,7 @@ impl<D: Disk> Wal<D> {
         let bytes = self.oversized.requested_bytes.take();
         self.oversized.needs_segment = false;
         self.oversized.claims.drop_unmet();
-        tracing::warn!(bytes, "the disk has no space for a write that exceeds the segment size");
+        tracing::warn!(bytes, "the disk has no space for a large write");
         self.oversized.refused_until = self.now + DISK_FULL_RETRY;
     }
 }

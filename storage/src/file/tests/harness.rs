@@ -71,7 +71,7 @@ impl<D: Disk> Fixture<D> {
         Self::try_open_with(disk, config, Tombstones::Drop)
     }
 
-    fn try_open_with(
+    pub(super) fn try_open_with(
         disk: D,
         config: FileOptions,
         tombstones: Tombstones,

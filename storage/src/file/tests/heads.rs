@@ -1,6 +1,6 @@
 //! A head survives every change to the files that contain it, and its loss is reported.
 
-use gridkv_cluster::leader::StoredPart;
+use gridkv_cluster::leader::{Head, HeadState, Records, StoredHead, StoredPart};
 use gridkv_cluster::model::archive::Packed as _;
 
 use super::*;
@@ -186,58 +186,144 @@ fn retry<T>(
     panic!("the store stays busy");
 }
 
-/// Logs a record in a part, as a replica does before it votes.
-fn stage(fx: &mut Fixture, part: HeadKey, record: &Mutation<'_>) -> Result<(), Error> {
-    let (mut bytes, mut stored) = (Vec::new(), Vec::new());
+/// Returns a part with one record, or a head whose open batch has seen this many elections.
+fn encode(key: HeadKey, record: &Mutation<'_>, election_count: u32) -> Vec<u8> {
+    let (mut bytes, mut stored, empty) = (Vec::new(), Vec::new(), Head::default());
     record.pack(&mut bytes);
-    StoredPart { id: 1, index: 0, bytes: &bytes }.write(&mut stored);
+    if key.part > 0 {
+        StoredPart { id: 1, index: 0, bytes: &bytes }.write(&mut stored);
+    } else {
+        let mut state = HeadState { is_open: true, ..empty.state() };
+        (state.batch.records, state.promised.counter) = (Records::new(&bytes), election_count);
+        StoredHead { state, are_deltas: &[], attached: None }.write(&mut stored);
+    }
+    stored
+}
+
+/// Logs a record in a head or a part, as a replica does before it votes.
+fn stage(fx: &mut Fixture, key: HeadKey, record: &Mutation<'_>) -> Result<(), Error> {
+    let stored = encode(key, record, 0);
     retry(fx, |fx| {
         fx.store.admit(&[(contract::token_of(record.key), *record)], fx.now)?;
-        fx.store.put_head(part, Some(&stored))
+        fx.store.put_head(key, Some(&stored))
     })
 }
 
-/// Between the votes and the commits, the disk fills up, and the replica may restart.
 #[test]
-fn accepted_parts_can_always_be_applied() {
-    let (value, mut applied_count) = (vec![7; 400_000], 0);
-    for seed in 0..crash::seed_count() / 10 {
-        let mut rng = Rng::with_seed(seed);
-        let capacity_bytes = Some(rng.u64(1 << 20..4 << 20));
-        let disk = SimulatedDisk::new(seed, Faults { capacity_bytes, ..Faults::NONE });
-        let mut fx = Fixture::open_replica(disk.clone());
-        let (keys, mut staged) = ([0, 1, 2].map(key), Vec::new());
-        fx.set(&keys[0], b"replaced");
-        for (number, key) in (1..).zip(&keys) {
-            let value = &value[..rng.usize(SEGMENT_BYTES as usize..value.len())];
-            let record = Mutation::new(key, Some(value), contract::version(1 << 20));
-            let part = HeadKey { slot: KEPT, part: number };
-            match stage(&mut fx, part, &record) {
-                Ok(()) => staged.push((part, record)),
-                Err(error) => assert_eq!(error, Error::DiskFull),
-            }
+fn accepted_batches_can_always_be_applied() {
+    let seeds = 0..crash::seed_count() / 10;
+    assert!(seeds.map(|seed| apply_on_full_disk(seed, SEGMENT_BYTES, 400_000)).sum::<usize>() > 0);
+}
+
+/// Files grow with the data, so those of a small store are too small for a long value.
+#[test]
+#[ignore = "slow"]
+fn accepted_batches_fit_a_small_store() {
+    let seeds = 0..crash::seed_count() / 25;
+    assert!(seeds.map(|seed| apply_on_full_disk(seed, 64 << 20, 16 << 20)).sum::<usize>() > 0);
+}
+
+/// Between the votes and the commits, the disk fills up, and there are restarts and elections. Returns the
+/// number of accepted batches.
+fn apply_on_full_disk(seed: u64, segment_bytes: u32, bytes_max: usize) -> usize {
+    let (value, mut rng) = (vec![7; bytes_max], Rng::with_seed(seed));
+    let capacity_bytes = Some(rng.usize(3 * bytes_max..11 * bytes_max) as u64);
+    let disk = SimulatedDisk::new(seed, Faults { capacity_bytes, ..Faults::NONE });
+    let options = file_options(segment_bytes, 0);
+    let mut fx = Fixture::try_open_with(disk.clone(), options, Tombstones::Keep).unwrap();
+    let (keys, mut staged) = ([0, 1, 2].map(key), Vec::new());
+    fx.set(&keys[0], b"replaced");
+    for (number, key) in (1..).zip(&keys) {
+        let value = &value[..rng.usize(bytes_max / 16..bytes_max)];
+        let record = Mutation::new(key, Some(value), contract::version(1 << 20));
+        let head = HeadKey { slot: Slot::new(number).unwrap(), part: rng.u16(..2) };
+        match stage(&mut fx, head, &record) {
+            Ok(()) => staged.push((head, record)),
+            Err(error) => assert_eq!(error, Error::DiskFull),
         }
-        fx.commit();
-        (0..50).for_each(|_| fx.tick_after(Duration::from_millis(100)));
-        disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
-        rng.shuffle(&mut staged);
-        for (part, record) in staged {
-            for _ in 0..rng.u32(..40) {
-                let (key, len) = (key(rng.u32(3..)), [3_000, 30_000, 100_000][rng.usize(..3)]);
+    }
+    fx.commit();
+    (0..50).for_each(|_| fx.tick_after(Duration::from_millis(100)));
+    disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
+    rng.shuffle(&mut staged);
+    for &(head, record) in &staged {
+        let mut stored = encode(head, &record, 0);
+        for count in 1..rng.u32(2..5) {
+            if head.part == 0 && rng.bool() {
+                stored = encode(head, &record, count);
+                let result = retry(&mut fx, |fx| fx.store.put_head(head, Some(&stored)));
+                assert_eq!(result, Ok(()), "an election with seed {seed}");
+            }
+            for _ in 0..rng.u32(..20) {
+                let (key, len) = (key(rng.u32(3..)), bytes_max / [130, 13, 4][rng.usize(..3)]);
                 let _ = retry(&mut fx, |fx| fx.write(&key, Some(&value[..len]), None));
             }
             if rng.bool() {
+                let (key, value) = (key(rng.u32(3..)), &value[..rng.usize(..bytes_max)]);
+                let missed = Mutation { key: &key, value: Some(value), ..record };
+                let token = contract::token_of(&key);
+                let _ =
+                    retry(&mut fx, |fx| fx.store.repair(token, &missed, fx.now, Reserve::Repair));
+            }
+            if rng.u8(..3) == 0 {
                 fx.commit();
                 fx = fx.crash(&disk);
+                assert!(fx.store.take_heads().contains(&(head, stored.clone())), "seed {seed}");
             }
-            let token = contract::token_of(record.key);
-            let apply =
-                |fx: &mut Fixture| fx.store.repair(token, &record, fx.now, Reserve::Committed);
-            assert_eq!(retry(&mut fx, apply).err(), None, "seed {seed}");
-            assert_eq!(retry(&mut fx, |fx| fx.store.put_head(part, None)), Ok(()), "seed {seed}");
-            assert!(fx.read(record.key).unwrap().as_deref() == record.value, "seed {seed}");
-            applied_count += 1;
         }
+        let token = contract::token_of(record.key);
+        let apply = |fx: &mut Fixture| fx.store.repair(token, &record, fx.now, Reserve::Committed);
+        assert_eq!(retry(&mut fx, apply).err(), None, "seed {seed}");
+        assert_eq!(retry(&mut fx, |fx| fx.store.put_head(head, None)), Ok(()), "seed {seed}");
+        assert!(fx.read(record.key).unwrap().as_deref() == record.value, "seed {seed}");
     }
-    assert!(applied_count > 0);
+    staged.len()
+}
+
+#[test]
+fn file_for_an_abandoned_vote_is_released() {
+    let mut fx = Fixture::open_replica(SimulatedDisk::new(1, Faults::NONE));
+    let is_claimed_after = |fx: &mut Fixture, seconds: u32| {
+        (0..10 * seconds).for_each(|_| fx.tick_after(Duration::from_millis(100)));
+        let file = fx.store.log.files.iter().flatten().find(|it| it.bytes > 1 << 20);
+        file.is_some_and(|it| fx.store.log.compaction_space(it) < 1 << 20)
+    };
+    fx.set(b"key", b"value");
+    assert!(!is_claimed_after(&mut fx, 1));
+    let value = vec![7; 1 << 20];
+    let head = encode(KEPT.into(), &Mutation::new(b"key", Some(&value), contract::version(9)), 0);
+    assert!(matches!(fx.store.put_head(KEPT.into(), Some(&head)), Err(Error::Busy(_))));
+    assert!(is_claimed_after(&mut fx, 1));
+    assert!(!is_claimed_after(&mut fx, 2));
+}
+
+#[test]
+fn amendment_applies_only_to_its_own_head() {
+    let disk = SimulatedDisk::new(1, Faults::NONE);
+    let mut fx = Fixture::open_replica(disk.clone());
+    for (first, last) in [(1, 1), (1, 2), (1, 3), (2, 4), (1, 5), (1, 6)] {
+        let head = [&[first; 30_000][..], &[last]].concat();
+        retry(&mut fx, |fx| fx.store.put_head(KEPT.into(), Some(&head))).unwrap();
+        fx.commit();
+        fx = fx.crash(&disk);
+        assert!(fx.store.take_heads() == [(KEPT.into(), head)], "head {last}");
+    }
+}
+
+#[test]
+fn rejected_long_value_blocks_no_other_record() {
+    let disk = SimulatedDisk::new(1, Faults::NONE);
+    let mut fx = Fixture::open(disk.clone(), file_options(64 << 20, 0));
+    fx.set(b"key", b"value");
+    (0..20).for_each(|_| fx.tick_after(Duration::from_millis(100)));
+    disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
+    let value = vec![7; 10 << 20];
+    for number in 0..200 {
+        assert_eq!(
+            retry(&mut fx, |fx| fx.write(b"long", Some(&value), None)),
+            Err(Error::DiskFull)
+        );
+        let head = vec![number; 100_000];
+        assert_eq!(retry(&mut fx, |fx| fx.store.put_head(KEPT.into(), Some(&head))), Ok(()));
+    }
 }

@@ -363,6 +363,8 @@ pub(super) struct Origin<R> {
     pub(super) error: Option<OpError>,
     pub(super) retry_at: Instant,
     pub(super) timeout_count: u32,
+    /// How often a leader or candidate has reported progress and then failed.
+    pub(super) futile_count: u8,
     /// When a command last completed, or its leader reported progress. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
     /// Requests below this ID were ahead when the first group was sent, or its leader last reported (F5).
@@ -382,6 +384,7 @@ impl<R> Default for Origin<R> {
             error: None,
             retry_at: Instant::ZERO,
             timeout_count: 0,
+            futile_count: 0,
             progress_at: Instant::ZERO,
             queued_behind: None,
             sync_requested_at: None,

@@ -327,6 +327,10 @@ impl Store for Replica {
         RecordError::Busy
     }
 
+    fn exceeds_reserve(&mut self, _: usize) -> bool {
+        false
+    }
+
     fn has_log(&self) -> bool {
         true
     }

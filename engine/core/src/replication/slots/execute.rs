@@ -14,13 +14,12 @@ use crate::commands::table::resolve;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::exec::arguments::Arguments;
-use crate::exec::attempt::{Attempt, Detached, Work, batch_work, is_long_read};
+use crate::exec::attempt::{Attempt, Detached, Work, batch_work, is_long_reply};
 use crate::exec::requests::KeyRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::root::Paging;
-use crate::shard::view::suspension::STEP_WORK;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Shards, View};
 
@@ -109,7 +108,7 @@ impl SlotHost<'_> {
                 }
             };
             let view = shards.by_token(token);
-            if (reply.len() > STEP_WORK || is_long_read(view, reply, view.batch.has_written))
+            if is_long_reply(view, reply, view.batch.has_written)
                 && !attempt.is_suspended()
                 && matches!(outcome, Ok(CommandOutcome::Reply(_)))
             {

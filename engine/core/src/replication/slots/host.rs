@@ -14,7 +14,7 @@ use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Instant, Mutation, NodeId, Slot, Token, Version};
 use gridkv_storage::sync_log::SyncLog;
-use gridkv_storage::{HeadKey, Reserve};
+use gridkv_storage::{HeadKey, RESERVED_HEAD_BYTES_MAX, Reserve};
 use smallvec::SmallVec;
 
 use super::{HostState, SlotRequest};
@@ -152,6 +152,11 @@ impl slots::Store for SlotHost<'_> {
             part,
             None,
         )
+    }
+
+    #[inline]
+    fn exceeds_reserve(&mut self, bytes: usize) -> bool {
+        bytes > RESERVED_HEAD_BYTES_MAX && self.store().shard.store_mut().exceeds_reserve(bytes)
     }
 
     fn has_log(&self) -> bool {
