@@ -17,7 +17,7 @@ use crate::world::stream::stream;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scarcity {
     /// The time slice, unless it is the default.
-    step_work: Option<usize>,
+    pub(crate) step_work: Option<usize>,
     tasks: TaskLimits,
     working: WorkingLimits,
     /// The longest value that a replica sends for a plain read.

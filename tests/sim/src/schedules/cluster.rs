@@ -21,8 +21,9 @@ use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::workload::Workload;
-use super::{backlog, cache};
+use super::{backlog, cache, full_disks};
 use crate::options::{Backend, Options};
+use crate::scarcity::Scarcity;
 use crate::workloads::collections;
 use crate::workloads::history::wall_at;
 use crate::world::driver::{Call, Core, Effect};
@@ -94,8 +95,9 @@ impl Cluster {
         let mut rng = stream(seed, "cluster");
         let count = if rng.u8(..4) == 0 { 5 } else { 3 };
         let workload = Workload::new(seed);
-        let has_disks =
-            (rng.u8(..3) == 0 && workload.cache.is_none()) || workload.backlog.is_some();
+        let has_disks = (rng.u8(..3) == 0 && workload.cache.is_none())
+            || workload.backlog.is_some()
+            || workload.full_disks.is_some();
         let options = Options {
             backend: if has_disks { Backend::File } else { Backend::Memory },
             durability: Durability::Commit,
@@ -129,9 +131,13 @@ impl Cluster {
         self.nodes.len()
     }
 
-    fn log(&self, describe: impl FnOnce() -> String) {
+    pub(super) fn disks(&self) -> impl Iterator<Item = &SimulatedDisk> {
+        self.nodes.iter().flat_map(|it| &it.disk)
+    }
+
+    pub(super) fn log(&self, describe: impl FnOnce() -> String) {
         if self.is_traced {
-            eprint_line(&format!("{} {}", self.now.as_nanos() / 1_000, describe()));
+            eprint_line(&format!("{} {:.2000}", self.now.as_nanos() / 1_000, describe()));
         }
     }
 
@@ -280,7 +286,11 @@ impl Cluster {
     fn start(&mut self, node: usize) {
         self.log(|| format!("n{node} starts"));
         self.lanes.retain(|(from, to, kind), _| *to != node && (*from != node || *kind == REPLIES));
-        let (host, seed) = (&mut self.nodes[node], self.rng.u64(..));
+        let (host, mut seed) = (&mut self.nodes[node], self.rng.u64(..));
+        // Short time slices would divide each large value into thousands of messages.
+        while self.workload.full_disks.is_some() && Scarcity::from_seed(seed).step_work.is_some() {
+            seed = self.rng.u64(..);
+        }
         host.disk.iter().for_each(SimulatedDisk::crash);
         (host.core, host.failing, host.run) = (None, BTreeSet::new(), host.run + 1);
         host.clock_lead = DRIFT_MAX / 2 * self.rng.u32(..100) / 100;
@@ -291,6 +301,8 @@ impl Cluster {
             let mut setup = store::setup(1 << 20, Durability::Commit);
             if self.workload.backlog.is_some() {
                 setup.segment_bytes = backlog::SEGMENT_BYTES;
+            } else if self.workload.full_disks.is_some() {
+                setup.segment_bytes = full_disks::segment_bytes(self.options.seed);
             }
             let opened = FileStorage::open(disk.clone(), setup, &options, wall_at(self.now));
             Box::new(opened.expect("the store opens").0)
@@ -561,11 +573,12 @@ impl Cluster {
     }
 
     /// Runs `phase` on a network that loses no message.
-    pub(super) fn without_loss(&mut self, phase: impl FnOnce(&mut Self)) {
+    pub(super) fn without_loss<T>(&mut self, phase: impl FnOnce(&mut Self) -> T) -> T {
         let saved = (self.loss_permille, self.miss_percent, self.drops_repairs);
         (self.loss_permille, self.miss_percent, self.drops_repairs) = (0, 0, false);
-        phase(self);
+        let result = phase(self);
         (self.loss_permille, self.miss_percent, self.drops_repairs) = saved;
+        result
     }
 
     /// Lets membership changes complete, and restarts all members. Returns them once they can write.

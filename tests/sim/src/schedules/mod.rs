@@ -4,12 +4,14 @@
 //! at the worst moment. Here the cores run alone. The schedule decides the topology, and delays or
 //! drops single messages, so a short run has dozens of overlapping terms.
 //!
-//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict. One in a thousand of the
-//! others also runs scripts on a large slot of a numbered database.
+//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict, and the next 2^32 fill the
+//! disks with large values. One in a thousand of the others also runs scripts on a large slot of a
+//! numbered database.
 
 pub(crate) mod backlog;
 pub(crate) mod cache;
 mod cluster;
+pub(crate) mod full_disks;
 mod queue;
 mod workload;
 
@@ -68,6 +70,10 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 
 fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
+    if full_disks::SEEDS.contains(&seed) {
+        let report = cluster.without_loss(|it| full_disks::run(it, seed, rng));
+        return RunSummary { hash: cluster.now.as_nanos(), report };
+    }
     let mut actions = ACTIONS.to_vec();
     let has_collection = seed % COLLECTION_PERIOD == COLLECTION_PERIOD - 1;
     let has_cache = cluster.workload.cache.is_some();
@@ -134,6 +140,10 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
 ///
 /// Panics with the name of the first event that was too rare.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
+    if report.sum("checked: requests on small disks") > 0 {
+        let count = report.sum("checked: rejected large writes");
+        return assert!(count >= seed_count, "too few full disks:\n{report}");
+    }
     if report.sum("checked: appends") == 0 {
         return assert!(
             report.sum("checked: evicted keys") >= seed_count,

@@ -11,6 +11,7 @@ use gridkv_core::error::Outcome;
 
 use super::backlog::{self, Backlog};
 use super::cache::{self, Cache};
+use super::full_disks;
 use super::queue::{self, Queue};
 use crate::report::Report;
 use crate::workloads::transfers::{Bank, FIRST_TAG, account};
@@ -71,6 +72,7 @@ pub(super) struct Workload {
     pub(super) queue: Queue,
     pub(super) cache: Option<Cache>,
     pub(super) backlog: Option<Backlog>,
+    pub(super) full_disks: Option<full_disks::Replies>,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }
@@ -78,6 +80,7 @@ pub(super) struct Workload {
 impl Workload {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, "workload");
+        let has_full_disks = full_disks::SEEDS.contains(&seed);
         Self {
             untagged_percent: [0, 30, 95][rng.usize(..3)],
             read_percent: [0, 0, 70][rng.usize(..3)],
@@ -86,7 +89,9 @@ impl Workload {
             bank: Bank::new(seed),
             queue: Queue::new(seed),
             cache: Cache::new(seed),
-            backlog: Backlog::new(seed).filter(|_| !cache::SEEDS.contains(&seed)),
+            backlog: Backlog::new(seed)
+                .filter(|_| !cache::SEEDS.contains(&seed) && !has_full_disks),
+            full_disks: has_full_disks.then(Default::default),
             final_reads: None,
             ignores_results: false,
         }
@@ -177,6 +182,9 @@ impl Workload {
     pub(super) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
         if self.ignores_results {
             return;
+        }
+        if let Some(replies) = &mut self.full_disks {
+            return assert!(replies.insert(tag, completion).is_none(), "a request completes twice");
         }
         if let Some(cache) = self.cache.as_mut().filter(|_| cache::TAGS.contains(&tag)) {
             return cache.complete(now, tag, completion);

@@ -31,7 +31,7 @@ use crate::workloads::shared_reads::SharedReads;
 use crate::workloads::transfers;
 use crate::world::process::OP_COUNT_MAX;
 
-const VALUE_BYTES_MAX: usize = 1 << 20;
+const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Number of slots scanned per event loop iteration for values that have expired on every node's
 /// clock.
 const EXPIRY_BUDGET: usize = 64;
@@ -220,6 +220,8 @@ impl Core {
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, args: &[&[u8]], level: Level) -> bool {
         let command = resolve(args[0], || Some(args[1])).expect("the command is known");
+        // The part of a command with several keys omits its name.
+        let args = &args[usize::from(command.part_key_index() == 0)..];
         assert!(command.can_be_forwarded(args.len()), "the command must have a single key");
         let token = self.machine.shards.token_key().token(args[command.part_key_index()]);
         let reply_position = ReplyPosition { connection: 0, sequence: tag };
