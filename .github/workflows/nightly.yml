@@ -25,8 +25,10 @@ jobs:
               cargo xtask sim --first "$first" --seeds 5000 --threads 4
               cargo xtask sim --first "$first" --seeds 20000 --threads 4 --standalone
               cargo xtask sim --first "$first" --seeds 50000 --threads 4 --schedules
-              # These seeds fill the disks with large values.
-              cargo xtask sim --first $(((2 << 32) + (GITHUB_RUN_ID << 10) % (1 << 32))) --seeds 1000 --threads 4 --schedules
+              # These ranges of seeds have full disks, and slow links.
+              for range in 2 3; do
+                cargo xtask sim --first $(((range << 32) + (GITHUB_RUN_ID << 10) % (1 << 32))) --seeds 1000 --threads 4 --schedules
+              done
               SEEDS=50000 PROPTEST_RNG_SEED=$first PROPTEST_CASES=5000 \
                 FUZZ_SEED=$first FUZZ_SCALE=400 GRIDKV_MODEL_SEEDS=200000 \
                 cargo test --workspace --config .cargo/full.toml --lib -- --include-ignored

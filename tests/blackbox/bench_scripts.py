@@ -57,6 +57,7 @@ RUNS = dict(
     resident=lambda: script("resident", binary, LIMIT_MIB="16"),
     shapes=lambda: script("shapes", directory, binary, "valkey-server", "hot counters"),
     slots=slots,
+    slow_links=lambda: run("unshare", "--net", sys.executable, BENCH / "slow_links.py", directory, binary, 200),
     subscribers=lambda: script("subscribers", binary, "scripts"),
     summarize=summarize,
     suspension=lambda: script("suspension", directory, binary),

@@ -497,6 +497,11 @@ impl AntiEntropy {
         }
     }
 
+    /// Restarts the timeout of a comparison with a peer whose slow link has delivered bytes.
+    pub fn on_link_moved(&mut self, now: Instant, node: NodeId) {
+        self.pass.iter_mut().filter(|it| it.peer == node).for_each(|it| it.on_link_moved(now));
+    }
+
     /// Starts comparisons that are due and sends the next request.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
         self.fetch_dropped_writes(now.at, versions);

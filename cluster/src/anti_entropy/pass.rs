@@ -22,6 +22,7 @@ use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::time::Instant;
 use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
+use crate::quorum::TRANSIT_MAX;
 use crate::wire::anti_entropy::{
     ComparisonReply, ComparisonRequest, RECENT_COUNT_MAX, Summary, VERSION_COUNT_MAX,
 };
@@ -81,6 +82,7 @@ pub(super) struct Pass {
     /// Deadline for the next reply.
     pub(super) deadline: Instant,
     timeout: Duration,
+    requested_at: Instant,
 }
 
 impl Pass {
@@ -107,6 +109,7 @@ impl Pass {
             is_fetching_heads: false,
             refusal: None,
             started_at: now,
+            requested_at: now,
             deadline: now + timeout,
             timeout,
         }
@@ -181,7 +184,7 @@ impl Pass {
             Summary::Digest(digest)
         };
         self.in_flight = Some(PendingRange { range, differs });
-        self.deadline = now + self.timeout;
+        (self.requested_at, self.deadline) = (now, now + self.timeout);
         Ok(ComparisonRequest { range, newer_than: self.newer_than, summary })
     }
 
@@ -244,6 +247,10 @@ impl Pass {
     /// Accounts for the rate limit, which delays the next request until `resume_at`.
     pub(super) fn extend_deadline(&mut self, resume_at: Instant) {
         self.deadline = self.deadline.max(resume_at + self.timeout);
+    }
+
+    pub(super) fn on_link_moved(&mut self, now: Instant) {
+        self.extend_deadline(now.min(self.requested_at + 2 * TRANSIT_MAX));
     }
 
     /// Returns true while a reply or a merge is outstanding.

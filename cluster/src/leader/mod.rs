@@ -55,7 +55,8 @@
 //!   reports that. So does a candidate that waits for a lease. It declines such a group when its term ends. A core keeps the deadline of a group
 //!   that is in doubt, because the receipt that it asks for is not extended.
 //! - **F5.** Time in a queue is not silence. A group, round, transfer or wait for the store makes
-//!   progress whenever the node or store that it waits for serves an earlier request of the same core.
+//!   progress whenever the node or store that it waits for serves an earlier request of the same core,
+//!   or a [slow link](crate::quorum::SlowStream) with that node delivers bytes.
 //!
 //! # Large batches
 //!

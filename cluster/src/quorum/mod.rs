@@ -44,7 +44,8 @@ pub use crate::model::mutation::Archive;
 
 pub use self::catch_up::PeerLag;
 pub use self::coordinator::{
-    Config, Coordinator, CoordinatorOutput, LogSlice, OpTable, Speculation, Stats, split_request_id,
+    Config, Coordinator, CoordinatorOutput, LogSlice, OpTable, SlowStream, Speculation, Stats,
+    TRANSIT_MAX, split_request_id,
 };
 pub use self::op::{ClientId, Level, OpError, OpId, OpKind, Outcome};
 pub use self::replica::{

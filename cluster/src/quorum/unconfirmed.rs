@@ -78,6 +78,15 @@ impl UnconfirmedWrites {
         pending.iter().map(|write| write.sequence).min()
     }
 
+    /// Postpones the deadline of each peer's first entry, before which no other expires.
+    pub(super) fn extend(&mut self, until: impl Fn(NodeId, RequestId) -> Option<Instant>) {
+        for (peer, pending) in &mut self.peers {
+            if let Some(first) = pending.front_mut() {
+                first.deadline = until(*peer, first.id).unwrap_or_default().max(first.deadline);
+            }
+        }
+    }
+
     /// Removes one entry whose deadline has passed, and returns its peer and sequence number.
     /// Request IDs follow start order, so the first entries have about the earliest deadlines.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, u64)> {

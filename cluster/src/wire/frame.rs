@@ -241,6 +241,11 @@ impl FrameReader {
         self.peak_bytes = self.peak_bytes.max(self.buffer.len());
     }
 
+    /// Returns true if some received bytes have not been returned as a frame.
+    pub fn has_unread(&self) -> bool {
+        self.start < self.buffer.len()
+    }
+
     /// Returns the buffer capacity in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.buffer.capacity()

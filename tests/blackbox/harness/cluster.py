@@ -125,6 +125,17 @@ class Cluster(contextlib.ExitStack):
             for peer in self.prefixes.keys() - {host}:
                 self.ip(f"route add {peer} dev delayed src {host}", host)
 
+    def limit_bandwidth(self, megabits):
+        """Limits the outgoing traffic of each host, with a buffer of 50 ms."""
+        line = f"tc qdisc replace dev eth0 root tbf rate {megabits}mbit burst {max(megabits, 64)}kb latency 50ms"
+        for prefix in self.prefixes.values():
+            subprocess.run([*prefix, *line.split()], check=True)
+
+    def sent_bytes(self):
+        """The traffic that all hosts have sent, with its headers."""
+        lines = [line.split() for line in Path("/proc/net/dev").read_text().splitlines()]
+        return sum(int(words[1]) for words in lines if words[0].startswith("port"))
+
     @contextlib.contextmanager
     def partition(self, victim):
         """Separates one host from the others. The clients still reach all hosts."""

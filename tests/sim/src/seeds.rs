@@ -146,6 +146,12 @@ fn requests_finish_while_disks_stay_full() {
 
 #[test]
 #[ignore = "slow"]
+fn slow_links_cause_no_errors_or_resends() {
+    run_all(crate::schedules::run, crate::schedules::slow_links::SEEDS.take(24));
+}
+
+#[test]
+#[ignore = "slow"]
 fn backlog_survives_adversarial_schedules() {
     use crate::schedules::backlog::{FIRST_SEED, PERIOD};
     let seeds = (0..BACKLOG_COUNT).map(|it| FIRST_SEED + it * PERIOD);

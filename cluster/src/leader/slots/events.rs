@@ -203,11 +203,13 @@ impl<R: Request> Slots<R> {
     pub fn start_iteration(&mut self, now: Now, coordinator: &Coordinator) {
         self.runnable.append(&mut self.deferred);
         self.sent_piece_bytes = 0;
-        self.retired.expire(now.at);
+        if !coordinator.has_slow_link(now.at) {
+            self.retired.expire(now.at);
+        }
         let count = self.avoided.len();
         self.avoided.retain(|node, until| {
             let is_reachable = || coordinator.view().is_some_and(|it| it.reachable.contains(node));
-            if *until <= now.at && is_reachable() && coordinator.is_slow(*node) {
+            if *until <= now.at && is_reachable() && coordinator.is_slow(now.at, *node) {
                 *until = now.at + AVOIDANCE_PERIOD;
             }
             *until > now.at
@@ -249,6 +251,11 @@ impl<R: Request> Slots<R> {
     #[inline]
     pub fn on_absorbed_vote(&mut self, now: Instant, node: NodeId, id: u64) {
         self.answers.record(now, node, split_request_id(id).0);
+    }
+
+    /// Records that a slow link with `node` has moved, for the requests after `ahead` (F5).
+    pub fn on_link_moved(&mut self, now: Instant, node: NodeId, ahead: OpId) {
+        self.answers.record(now, node, ahead);
     }
 
     /// Stops asking `node` to lead, for a few seconds.

@@ -157,7 +157,9 @@ impl<H: Host> SlotDriver<'_, H> {
             id: self.node.coordinator.allocate_id().0,
             count: 0,
             bytes: 0,
-            deadline: self.now.wall + remaining,
+            deadline: self.now.wall
+                + remaining
+                + self.node.coordinator.transit_time(self.now.at, target),
             may_write: false,
             is_sync: self.work.origin.sync_requested_at.is_some(),
             is_in_doubt: false,
@@ -304,6 +306,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let has_become_doubtful = is_in_doubt && group.may_write && !group.is_in_doubt;
         group.is_in_doubt |= has_become_doubtful;
         probe!(has_become_doubtful, "a group is in doubt");
+        let expired_in_transit = !group.is_in_doubt
+            && group.deadline < self.now.wall
+            && self.node.coordinator.is_link_slow(self.now.at, from);
         let has_commands = !group.is_in_doubt && group.count > 0;
         origin.group.take_if(|it| !it.is_in_doubt);
         self.node.coordinator.stats_mut().retries += 1;
@@ -313,6 +318,10 @@ impl<H: Host> SlotDriver<'_, H> {
             Decline::TooLarge(bytes) if has_commands => {
                 self.finish_first(Failure::TooLarge(bytes));
                 self.reset_route();
+            }
+            // The group was sent before its link was known to be slow. The next one has more time.
+            Decline::Expired if expired_in_transit => {
+                self.state.hint = Hint::new(self.now.at, from)
             }
             // Asking another node would only depose a leader that is not at fault.
             Decline::Expired => {

@@ -375,7 +375,9 @@ impl<H: Host> SlotDriver<'_, H> {
             }
         };
         // The timeout of the group starts only with its message.
-        let deadline = self.now.wall + self.node.config.request_timeout;
+        let deadline = self.now.wall
+            + self.node.config.request_timeout
+            + self.node.coordinator.transit_time(self.now.at, to);
         self.on_working(to, id, deadline, Duration::ZERO);
         if is_complete {
             Message::Forward(self.sent_group(&mut Vec::new(), &[], &[])).pack(last);

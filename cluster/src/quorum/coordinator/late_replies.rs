@@ -75,7 +75,7 @@ impl Coordinator {
         for (node, status) in &targets.nodes {
             let missed = match status {
                 Status::Acked | Status::Superseded => None,
-                Status::Sent if deadline > now.at => {
+                Status::Sent if deadline > now.at || self.is_link_slow(now.at, *node) => {
                     self.unconfirmed.insert(*node, request_id, sequence, deadline)
                 }
                 _ => Some(sequence),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, Stats, check_quorum, request_id, split_request_id};
 use crate::model::NodeId;
-use crate::model::time::Now;
+use crate::model::time::{Instant, Now};
 use crate::model::token::Token;
 use crate::quorum::op::{Level, OpError, OpId, Status, Targets};
 use crate::quorum::round::Round;
@@ -42,10 +42,13 @@ impl Coordinator {
         self.config.request_timeout = timeout;
     }
 
-    /// Returns true if the last reply from `node` was so slow that it would time out as a leader.
-    pub fn is_slow(&self, node: NodeId) -> bool {
+    /// Returns true if the last reply from `node` was so slow that it would time out as a leader,
+    /// and was not merely queued on its link.
+    pub fn is_slow(&self, now: Instant, node: NodeId) -> bool {
         let last = self.skew.last_round_trip(node);
-        last > LEADER_TIMEOUT && last > self.leader_timeout(node, 1)
+        last > LEADER_TIMEOUT
+            && last > self.leader_timeout(node, 1)
+            && !self.is_link_slow(now, node)
     }
 
     /// Returns the counters, to which slot leaders add their own operations.
@@ -136,7 +139,13 @@ impl Coordinator {
             if let Some(OpState::Write(write)) = self.ops.get(id)
                 && write.has_leader_timer
             {
-                self.request_leader(id, write.presumed_leader().map(|(node, _)| node));
+                let leader = write.presumed_leader().map(|(node, _)| node);
+                let due_at = leader
+                    .and_then(|it| Some(self.flow.moved_at(it, id)? + self.leader_timeout(it, 1)));
+                match due_at.filter(|at| *at > now.at) {
+                    Some(at) => self.leader_timers.push_back((at, id)),
+                    None => self.request_leader(id, leader),
+                }
             }
         }
     }

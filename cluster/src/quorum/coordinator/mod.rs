@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - Every operation completes exactly once, no later than its deadline.
+//! - Every operation completes exactly once, no later than its deadline, which a slow link extends.
 //! - Reads and writes of a key do not wait for each other: they are sent in order, and `pipelines`
 //!   preserves that order when a write is retried.
 //! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
@@ -22,6 +22,7 @@
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod clocks;
+mod flow;
 mod hedging;
 mod hinted_handoff;
 mod late_replies;
@@ -42,6 +43,8 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use self::clocks::ClockCheck;
+use self::flow::Flow;
+pub use self::flow::{SlowStream, TRANSIT_MAX};
 pub use self::hinted_handoff::LogSlice;
 use self::late_replies::LateReads;
 use self::ops::OpState;
@@ -160,6 +163,7 @@ pub struct Coordinator {
     pipelines: Pipelines,
     retries: RetryTimers,
     catch_up: CatchUp,
+    flow: Flow,
     skew: ClockSkew,
     clock_check: ClockCheck,
     /// The writes that wait for the reply of a leader, each with its timeout, oldest first.
@@ -186,6 +190,7 @@ impl Coordinator {
             pipelines: Pipelines::default(),
             retries: RetryTimers::default(),
             catch_up: CatchUp::default(),
+            flow: Flow::default(),
             skew: ClockSkew::default(),
             clock_check: ClockCheck::default(),
             leader_timers: VecDeque::new(),
@@ -286,6 +291,7 @@ impl Coordinator {
             self.hedge_timers.front().map(|(at, _)| *at),
             self.next_clock_query(),
             self.quiet_deadline(),
+            self.flow.full_until,
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -435,6 +441,7 @@ impl Coordinator {
                     self.complete_hint(now, id, is_confirmed);
                 }
                 Some(_) => {}
+                None if matches!(reply.kind, ReplyKind::Clock) => self.on_mark(now.at, from, id),
                 None => self.on_late_read_reply(id, from, reply, mutation),
             }
         }
@@ -457,11 +464,18 @@ impl Coordinator {
                 None => {}
                 // Later operations have later deadlines.
                 Some(deadline) if deadline > now.at => break,
+                Some(_) if self.extend_deadline(now.at, id) => break,
                 Some(_) => self.time_out(now, id),
             }
         }
         self.expire_leader_timers(now);
         self.expire_hedge_timers(now);
+        if self.flow.full_until.is_some() {
+            self.check_windows(now.at);
+        }
+        let (flow, timeout) = (&self.flow, self.config.request_timeout);
+        self.unconfirmed
+            .extend(|peer, id| Some(flow.moved_at(peer, split_request_id(id).0)? + timeout));
         while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
             self.catch_up.record_miss(peer, sequence);
         }

@@ -31,6 +31,21 @@ impl OpState {
         }
     }
 
+    /// Returns the nodes on which the operation may depend.
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        let replicas = self.quorum_op().into_iter().flat_map(|it| &it.1.nodes).map(|it| it.0);
+        replicas.chain(if let Self::Hint(peer, _) = self { Some(*peer) } else { None })
+    }
+
+    pub(super) const fn set_deadline(&mut self, at: Instant) {
+        match self {
+            Self::Queued(meta, ..) => meta.deadline = at,
+            Self::Write(write) => write.meta.deadline = at,
+            Self::Read(read) => read.meta.deadline = at,
+            Self::Hint(_, deadline) => *deadline = at,
+        }
+    }
+
     pub(super) const fn deadline(&self) -> Instant {
         match self {
             Self::Queued(meta, ..) => meta.deadline,

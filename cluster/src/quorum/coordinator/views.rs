@@ -148,6 +148,7 @@ impl Coordinator {
     }
 
     fn fail_requests_to(&mut self, now: Now, node: NodeId) {
+        self.reset_flow(now.at, node);
         for id in self.ops.ids() {
             match self.ops.get_mut(id) {
                 Some(OpState::Write(write)) if write.targets.awaits(node) => {

@@ -5,6 +5,7 @@ mod basics;
 mod clocks;
 mod epochs;
 mod expiry;
+mod flow;
 mod hedging;
 mod kit;
 mod late_replies;

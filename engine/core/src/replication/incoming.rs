@@ -5,7 +5,7 @@ use gridkv_cluster::anti_entropy::AntiEntropy;
 use gridkv_cluster::leader::slots::{Address, ENVELOPE_ID, Sender};
 use gridkv_cluster::quorum::{OpId, split_request_id};
 use gridkv_cluster::wire::message::{
-    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
+    self, DecodeError, Message, NO_REPLY, PeerRequest, PeerRequestKind, Reply, ReplyKind,
 };
 use gridkv_cluster::{Mutation, NodeId, Now, Token};
 use gridkv_storage::prefetch;
@@ -70,6 +70,9 @@ impl Replication {
                         _ => self.on_slot_messages_lost(now, shards, from),
                     }
                     self.drain(now, shards);
+                }
+                Message::Reply(Reply { id: NO_REPLY, kind: ReplyKind::Clock }, _) => {
+                    self.on_link_moved(now, from)
                 }
                 Message::Reply(reply, record) => {
                     self.prefetch_later_requests(reply);

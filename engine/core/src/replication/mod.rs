@@ -14,6 +14,7 @@
 //! - `client_order`: keeps a client's requests in order across those paths
 //! - `slots`: drives slot leaders, their acceptors, and forwarding to them
 //! - `eviction`: deletes keys while a replica is above its memory limit
+//! - `flow`: applies backpressure, and reports slow links
 //! - `flush`: applies a cluster-wide flush to the local shards
 //! - `incoming`, `outgoing`: decode and encode the messages of peers
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
@@ -36,6 +37,7 @@
 mod client_order;
 mod commands;
 mod eviction;
+mod flow;
 mod flush;
 mod incoming;
 mod outgoing;
@@ -100,13 +102,6 @@ const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Time within which all other nodes almost always learn that a node has started.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
-
-/// The load that a core may have in flight, and the addition per millisecond of a round trip. Peers
-/// work it off well within a leader timeout. Further requests wait in the sockets of their clients.
-const LOAD_MAX: usize = 1_024;
-const LOAD_PER_MILLISECOND: usize = 32;
-/// This many commands for a leader count as one, because they share their slot's rounds.
-const COMMANDS_PER_LOAD: usize = 16;
 
 /// A completed request or job of this node.
 pub(crate) enum CompletedRequest {
@@ -284,21 +279,6 @@ impl Replication {
         self.coordinator.op_count() + self.speculative.count() + self.hosts.request_count
     }
 
-    /// Returns true if so much is in flight that no new request may start.
-    #[inline]
-    pub(crate) fn is_full(&self) -> bool {
-        let command_count = self.hosts.request_count;
-        let load = self.queued.len()
-            + self.coordinator.op_count()
-            + self.speculative.count()
-            + self.slots.active_count().min(command_count)
-            + command_count / COMMANDS_PER_LOAD;
-        load >= LOAD_MAX && {
-            let millis = self.coordinator.base_round_trip().as_millis() as usize;
-            load >= (LOAD_MAX + LOAD_PER_MILLISECOND * millis).min(self.config.op_count_max / 2)
-        }
-    }
-
     /// Returns true if a vote is waiting for a write-ahead log.
     pub(crate) fn has_held_votes(&self) -> bool {
         self.slots.outbox.has_held()
@@ -332,14 +312,6 @@ impl Replication {
             self.slot_cleanup.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
-    }
-
-    /// Returns the next output, oldest first.
-    pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
-        self.outputs
-            .pop_front()
-            .or_else(|| self.batches.pop())
-            .or_else(|| self.traces.poll().map(ReplicationOutput::Span))
     }
 
     #[inline]

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::model::MemberId;
+use gridkv_cluster::quorum::SlowStream;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
@@ -83,6 +84,7 @@ pub(crate) struct Link {
     pub(super) address: SocketAddr,
     pub(super) state: LinkState,
     pub(super) reader: FrameReader,
+    pub(super) incoming: SlowStream,
     pub(super) writer: FrameWriter,
     /// Queued replication messages.
     messages: FrameQueue,
@@ -121,6 +123,7 @@ impl Link {
             address,
             state,
             reader: FrameReader::default(),
+            incoming: SlowStream::default(),
             writer: FrameWriter::default(),
             messages: FrameQueue::default(),
             other_frames: Vec::new(),

@@ -133,7 +133,14 @@ impl PeerHost {
             let change = links.disconnect(ring, id, now.at);
             self.on_link_change(now, change);
         } else if let Some(link) = links.get_mut(id) {
+            let is_slow = link.incoming.on_read(now.at, reader.has_unread());
             link.reader = reader;
+            if is_slow
+                && link.shard != preamble::CONTROL
+                && let Some(node) = links.node_of(id)
+            {
+                self.drive_replication(now, |it, _| it.on_slow_stream(now, node, id));
+            }
         }
     }
 

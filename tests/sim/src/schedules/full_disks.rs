@@ -26,9 +26,6 @@ const ROUND_COUNT: usize = 30;
 /// Simulated time. Only a request that is stuck reaches it.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The replies of the current round, by key.
-pub(super) type Replies = BTreeMap<u64, Completion>;
-
 /// Returns the segment size of a run.
 pub(super) const fn segment_bytes(seed: u64) -> u32 {
     SIZES[seed as usize % SIZES.len()].0 << 20
@@ -89,7 +86,8 @@ struct Run<'a> {
     report: Report,
 }
 
-pub(super) fn run(cluster: &mut Cluster, seed: u64, rng: &mut Rng) -> Report {
+pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
+    let seed = cluster.options.seed;
     let bytes_max = SIZES[seed as usize % SIZES.len()].1 << 20;
     let (slot_count, full_from) = ([1, 3][rng.usize(..2)], rng.usize(3..10));
     let mut run = Run { cluster, rng, slot_count, lengths: [0; _], report: Report::default() };
@@ -146,10 +144,10 @@ impl Run<'_> {
     /// Waits for the replies to `commands`. Returns the start of each, by key.
     fn take_replies(&mut self, commands: &[(usize, Command)]) -> BTreeMap<usize, String> {
         self.cluster.run_until(self.cluster.now + FINISH_TIMEOUT, |cluster| {
-            cluster.workload.full_disks.as_ref().is_some_and(|it| it.len() == commands.len())
+            cluster.workload.replies.as_ref().is_some_and(|it| it.len() == commands.len())
         });
         let mut replies =
-            self.cluster.workload.full_disks.replace(Replies::new()).unwrap_or_default();
+            self.cluster.workload.replies.replace(BTreeMap::new()).unwrap_or_default();
         let start_of = |&(key, command): &(usize, Command)| match replies.remove(&(key as u64)) {
             Some(Completion::Command(Ok(reply))) => {
                 (key, String::from_utf8_lossy(&reply[..reply.len().min(100)]).into_owned())

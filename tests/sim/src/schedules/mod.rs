@@ -4,15 +4,16 @@
 //! at the worst moment. Here the cores run alone. The schedule decides the topology, and delays or
 //! drops single messages, so a short run has dozens of overlapping terms.
 //!
-//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict, and the next 2^32 fill the
-//! disks with large values. One in a thousand of the others also runs scripts on a large slot of a
-//! numbered database.
+//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict. The next 2^32 fill the disks
+//! with large values, and the 2^32 after those send them over slow links. One in a thousand of the
+//! others also runs scripts on a large slot of a numbered database.
 
 pub(crate) mod backlog;
 pub(crate) mod cache;
 mod cluster;
 pub(crate) mod full_disks;
 mod queue;
+pub(crate) mod slow_links;
 mod workload;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -70,8 +71,9 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 
 fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
-    if full_disks::SEEDS.contains(&seed) {
-        let report = cluster.without_loss(|it| full_disks::run(it, seed, rng));
+    if cluster.workload.replies.is_some() {
+        let run = if slow_links::SEEDS.contains(&seed) { slow_links::run } else { full_disks::run };
+        let report = cluster.without_loss(|it| run(it, rng));
         return RunSummary { hash: cluster.now.as_nanos(), report };
     }
     let mut actions = ACTIONS.to_vec();
@@ -140,6 +142,9 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
 ///
 /// Panics with the name of the first event that was too rare.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
+    if report.sum("checked: requests on slow links") > 0 {
+        return;
+    }
     if report.sum("checked: requests on small disks") > 0 {
         let count = report.sum("checked: rejected large writes");
         return assert!(count >= seed_count, "too few full disks:\n{report}");

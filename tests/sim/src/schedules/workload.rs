@@ -4,6 +4,8 @@
 //! VLDB 2020). One untagged key also receives plain writes, one at a time, so that its first ID only
 //! increases. The slot also holds the accounts of [`crate::workloads::transfers`].
 
+use std::collections::BTreeMap;
+
 use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
@@ -11,8 +13,8 @@ use gridkv_core::error::Outcome;
 
 use super::backlog::{self, Backlog};
 use super::cache::{self, Cache};
-use super::full_disks;
 use super::queue::{self, Queue};
+use super::{full_disks, slow_links};
 use crate::report::Report;
 use crate::workloads::transfers::{Bank, FIRST_TAG, account};
 use crate::world::driver::{Call, CallResult, Core};
@@ -72,7 +74,8 @@ pub(super) struct Workload {
     pub(super) queue: Queue,
     pub(super) cache: Option<Cache>,
     pub(super) backlog: Option<Backlog>,
-    pub(super) full_disks: Option<full_disks::Replies>,
+    /// Set for the runs with large values, which check their own replies. By tag.
+    pub(super) replies: Option<BTreeMap<u64, Completion>>,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }
@@ -80,7 +83,8 @@ pub(super) struct Workload {
 impl Workload {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, "workload");
-        let has_full_disks = full_disks::SEEDS.contains(&seed);
+        let has_large_values =
+            full_disks::SEEDS.contains(&seed) || slow_links::SEEDS.contains(&seed);
         Self {
             untagged_percent: [0, 30, 95][rng.usize(..3)],
             read_percent: [0, 0, 70][rng.usize(..3)],
@@ -90,8 +94,8 @@ impl Workload {
             queue: Queue::new(seed),
             cache: Cache::new(seed),
             backlog: Backlog::new(seed)
-                .filter(|_| !cache::SEEDS.contains(&seed) && !has_full_disks),
-            full_disks: has_full_disks.then(Default::default),
+                .filter(|_| !cache::SEEDS.contains(&seed) && !has_large_values),
+            replies: has_large_values.then(Default::default),
             final_reads: None,
             ignores_results: false,
         }
@@ -183,7 +187,7 @@ impl Workload {
         if self.ignores_results {
             return;
         }
-        if let Some(replies) = &mut self.full_disks {
+        if let Some(replies) = &mut self.replies {
             return assert!(replies.insert(tag, completion).is_none(), "a request completes twice");
         }
         if let Some(cache) = self.cache.as_mut().filter(|_| cache::TAGS.contains(&tag)) {

@@ -111,7 +111,7 @@ impl Core {
                 drift_max: options.drift_max,
                 has_read_leases: options.has_read_leases,
                 op_count_max: OP_COUNT_MAX,
-                op_bytes_max: 16 << 20,
+                op_bytes_max: 256 << 20,
                 reply_bytes_max: scarcity.reply_bytes_max,
             },
             sync_log_bytes: options.sync_log_bytes,
@@ -304,6 +304,16 @@ impl Core {
     pub(crate) fn on_state(&mut self, now: Now, state: ClusterState) {
         self.with_replication(|it, shards| it.on_state(now, shards, state));
         self.drain();
+    }
+
+    pub(crate) fn on_slow_stream(&mut self, now: Now, from: NodeId, link: LinkId) {
+        self.with_replication(|it, _| it.on_slow_stream(now, from, link));
+        self.drain();
+    }
+
+    /// Returns `true` if a server would read no further requests.
+    pub(crate) fn is_full(&self) -> bool {
+        self.machine.is_full()
     }
 
     /// Sets the peers that are currently unreachable.

@@ -282,7 +282,8 @@ impl Replication {
     fn sample_voter(&mut self, now: Now, node: NodeId, id: u64) {
         self.coordinator.sample_response(now, node, id);
         // After a pause of this process, every reply seems slow.
-        if self.coordinator.is_slow(node) && now.at > self.resumed_at + self.config.request_timeout
+        if self.coordinator.is_slow(now.at, node)
+            && now.at > self.resumed_at + self.config.request_timeout
         {
             self.slots.avoid(now, node);
         }

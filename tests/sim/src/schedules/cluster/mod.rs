@@ -21,7 +21,7 @@ use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::workload::Workload;
-use super::{backlog, cache, full_disks};
+use super::{backlog, cache, full_disks, slow_links};
 use crate::options::{Backend, Options};
 use crate::scarcity::Scarcity;
 use crate::workloads::collections;
@@ -50,18 +50,20 @@ struct Node {
 }
 
 /// A sender, a receiver, and [`REQUESTS`] or [`REPLIES`].
-type Lane = (usize, usize, usize);
+pub(super) type Lane = (usize, usize, usize);
 
 pub(super) struct Cluster {
     pub(super) now: Instant,
     pub(super) workload: Workload,
     rng: Rng,
-    options: Options,
+    pub(super) options: Options,
     /// One more than the replication factor. The node with the index `n` has the number `n + 1`.
     nodes: Vec<Node>,
     topologies: Vec<(Arc<Topology>, Arc<Placement>)>,
     /// Has no empty queue.
     lanes: BTreeMap<Lane, VecDeque<(Now, Vec<u8>)>>,
+    /// If set, messages pass through these before they reach `lanes`.
+    pub(super) slow_links: Option<slow_links::Links>,
     held: BTreeSet<(usize, usize)>,
     lost: Vec<(usize, NodeId)>,
     loss_permille: u32,
@@ -97,7 +99,7 @@ impl Cluster {
         let workload = Workload::new(seed);
         let has_disks = (rng.u8(..3) == 0 && workload.cache.is_none())
             || workload.backlog.is_some()
-            || workload.full_disks.is_some();
+            || workload.replies.is_some();
         let options = Options {
             backend: if has_disks { Backend::File } else { Backend::Memory },
             durability: Durability::Commit,
@@ -114,6 +116,7 @@ impl Cluster {
             nodes: (0..=count).map(|_| Node { store: 1, ..Node::default() }).collect(),
             topologies: Vec::new(),
             lanes: BTreeMap::new(),
+            slow_links: None,
             held: BTreeSet::new(),
             lost: Vec::new(),
             loss_permille: [0, 0, 10, 50][rng.usize(..4)],
@@ -228,7 +231,9 @@ impl Cluster {
             ReplicationOutput::DataLossSuspected(_) => panic!("n{node} has lost durable writes"),
             ReplicationOutput::Span(_) => return,
         };
-        if self.rng.u32(..1_000) >= self.loss_permille {
+        if let Some(links) = &mut self.slow_links {
+            links.push(lane, now, body);
+        } else if self.rng.u32(..1_000) >= self.loss_permille {
             self.lanes.entry(lane).or_default().push_back((now, body));
         }
     }
@@ -238,8 +243,16 @@ impl Cluster {
         self.step_up_to(Duration::from_millis(10));
     }
 
-    fn step_up_to(&mut self, wait_max: Duration) {
+    fn step_up_to(&mut self, mut wait_max: Duration) {
         self.now = self.now + Duration::from_micros(self.rng.u64(1..200));
+        if let Some(links) = self.slow_links.as_mut().filter(|it| it.is_busy()) {
+            wait_max = slow_links::READ_INTERVAL;
+            let deliver = |lane, message| self.lanes.entry(lane).or_default().push_back(message);
+            for (from, to, _) in links.read(self.now, deliver) {
+                let link = self.link_of(from);
+                self.drive(to, |core, now, _| core.on_slow_stream(now, node_id(from), link));
+            }
+        }
         if self.lanes.is_empty()
             && let Some((node, peer)) = self.lost.pop()
         {
@@ -268,6 +281,10 @@ impl Cluster {
         }
     }
 
+    fn link_of(&self, sender: usize) -> LinkId {
+        LinkId((self.nodes[sender].run as u32) << u8::BITS | sender as u32)
+    }
+
     fn deliver(&mut self, lane @ (from, to, _): Lane) {
         let queue = self.lanes.get_mut(&lane).expect("the lane exists");
         let (sent, body) = queue.pop_front().expect("the lane has a message");
@@ -276,7 +293,7 @@ impl Cluster {
         }
         if self.topologies[self.nodes[to].known].0.by_node(node_id(from)).is_some() {
             self.log(|| format!("n{to} <- n{from} {}", trace::describe_messages(&body)));
-            let link = LinkId((self.nodes[from].run as u32) << u8::BITS | from as u32);
+            let link = self.link_of(from);
             self.drive(to, |core, now, _| {
                 core.on_messages(now, node_id(from), link, sent.wall, &body);
             });
@@ -288,7 +305,7 @@ impl Cluster {
         self.lanes.retain(|(from, to, kind), _| *to != node && (*from != node || *kind == REPLIES));
         let (host, mut seed) = (&mut self.nodes[node], self.rng.u64(..));
         // Short time slices would divide each large value into thousands of messages.
-        while self.workload.full_disks.is_some() && Scarcity::from_seed(seed).step_work.is_some() {
+        while self.workload.replies.is_some() && Scarcity::from_seed(seed).step_work.is_some() {
             seed = self.rng.u64(..);
         }
         host.disk.iter().for_each(SimulatedDisk::crash);
@@ -301,7 +318,7 @@ impl Cluster {
             let mut setup = store::setup(1 << 20, Durability::Commit);
             if self.workload.backlog.is_some() {
                 setup.segment_bytes = backlog::SEGMENT_BYTES;
-            } else if self.workload.full_disks.is_some() {
+            } else if self.workload.replies.is_some() {
                 setup.segment_bytes = full_disks::segment_bytes(self.options.seed);
             }
             let opened = FileStorage::open(disk.clone(), setup, &options, wall_at(self.now));
@@ -636,56 +653,4 @@ fn unbatch(output: ReplicationOutput) -> Vec<ReplicationOutput> {
 }
 
 #[cfg(test)]
-mod tests {
-    use gridkv_cluster::model::archive::{List, Packed};
-    use gridkv_cluster::wire::message::{Message as Outer, ReplyKind};
-
-    use super::*;
-
-    /// Changes one byte of the envelope in `body`, unless that makes it undecodable.
-    fn corrupt(body: &mut [u8], rng: &mut Rng) -> Option<()> {
-        let envelope = match message::read(body).next()?.ok()? {
-            Outer::PeerRequest(request, record) if request.kind == PeerRequestKind::Slots => {
-                record.value?
-            }
-            Outer::Reply(reply, record) if reply.kind == ReplyKind::Slots => record?.value?,
-            _ => return None,
-        };
-        let (start, mut changed) =
-            (envelope.as_ptr().addr() - body.as_ptr().addr(), envelope.to_vec());
-        let byte = &mut changed[rng.usize(..envelope.len())];
-        *byte = [0, 0xff, byte.wrapping_add(1), byte.wrapping_sub(1), rng.u8(..17)][rng.usize(..5)];
-        List::<gridkv_cluster::leader::SlotMessage<'_>>::read(&changed)?;
-        body[start..][..changed.len()].copy_from_slice(&changed);
-        Some(())
-    }
-
-    #[test]
-    #[ignore = "slow"]
-    fn wrong_messages_cause_no_panic() {
-        gridkv_cluster::probe::allow_forged_messages();
-        let mut count = 0;
-        for seed in 0..500 {
-            let (mut cluster, mut rng) = (Cluster::new(seed), Rng::with_seed(seed));
-            cluster.workload.ignores_results = true;
-            for _ in 0..1_000 {
-                let node = rng.usize(..cluster.node_count());
-                match rng.u8(..30) {
-                    0..4 => cluster.start_operation(node),
-                    4 => cluster.suspect_peer(node),
-                    5 => cluster.heal(node),
-                    6..12 => {
-                        count += rng
-                            .choice(cluster.lanes.values_mut())
-                            .and_then(|lane| corrupt(&mut lane[0].1, &mut rng))
-                            .iter()
-                            .len();
-                    }
-                    _ => {}
-                }
-                cluster.step();
-            }
-        }
-        assert!(count > 10_000, "{count}");
-    }
-}
+mod tests;

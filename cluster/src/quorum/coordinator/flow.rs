@@ -1,0 +1,197 @@
+//! Flow control for the links to peers, on any transport.
+//!
+//! # Windows
+//!
+//! A clock request follows every [`MARK_BYTES`] of requests on a link. Peers answer it at once, so its
+//! reply acknowledges all bytes before it. Client requests, catch-up and consensus count alike. While too
+//! many bytes are unacknowledged, the core starts no request, and those wait in the sockets of their clients.
+//!
+//! # Slow links
+//!
+//! A request may spend seconds behind others, or in transit itself. Only the receiver can tell that from
+//! silence: it sees a [stream](SlowStream) that keeps delivering parts of frames, and tells the sender.
+//! Both ends then restart their timeouts for that peer.
+//!
+//! # Invariants
+//!
+//! - A slow link extends the timeout of a request for at most twice [`TRANSIT_MAX`], so a request that is
+//!   stuck for another reason still ends.
+//! - One slow or silent peer does not close the window, because a quorum does not need it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::{Coordinator, request_id};
+use crate::quorum::OpId;
+use crate::wire::message::{PeerRequest, PeerRequestKind};
+use crate::{Instant, NodeId, probe};
+
+/// The interval of acknowledgements, in bytes.
+const MARK_BYTES: usize = 256 << 10;
+/// The size of a window, and the addition per millisecond of a round trip.
+const WINDOW_BYTES: usize = 2 << 20;
+const WINDOW_BYTES_PER_MILLISECOND: usize = 256 << 10;
+/// Older marks are merged, so that a silent peer costs bounded memory.
+const MARK_COUNT_MAX: usize = 1_024;
+/// A stream is slow once it has been within frames for this long. Well below any timeout.
+const REPORT_INTERVAL: Duration = Duration::from_millis(25);
+/// What is known about a link counts for this long.
+const MEMORY: Duration = Duration::from_secs(1);
+/// The time for which a request may be on slow links.
+pub const TRANSIT_MAX: Duration = Duration::from_secs(60);
+
+/// Detects that the frames on an incoming stream arrive slowly.
+#[derive(Debug, Default)]
+pub struct SlowStream {
+    /// Set while all reads have ended within a frame.
+    report_at: Option<Instant>,
+}
+
+impl SlowStream {
+    /// Records a read. Returns true if both ends should now learn that the link is slow but alive.
+    #[inline]
+    pub fn on_read(&mut self, now: Instant, ends_within_frame: bool) -> bool {
+        let is_due = self.report_at.take_if(|at| *at <= now).is_some();
+        self.report_at = ends_within_frame.then(|| self.report_at.unwrap_or(now + REPORT_INTERVAL));
+        is_due
+    }
+}
+
+/// The unacknowledged requests on the link to one shard of a peer.
+#[derive(Debug, Default)]
+struct Window {
+    /// The clock requests, each with the bytes since the previous one, and the sum of those.
+    marks: VecDeque<(OpId, usize)>,
+    marked_bytes: usize,
+    unmarked_bytes: usize,
+    /// When the oldest mark became the oldest.
+    advanced_at: Instant,
+}
+
+/// The state of a core's links.
+#[derive(Debug, Default)]
+pub(super) struct Flow {
+    windows: BTreeMap<(NodeId, u16), Window>,
+    /// When a slow link with each peer last delivered bytes.
+    moved_at: BTreeMap<NodeId, Instant>,
+    /// The first operations of the previous and the current period of [`TRANSIT_MAX`].
+    periods: [u64; 2],
+    period_ends_at: Instant,
+    /// Set while the windows are full. They count until then, unless their peers are heard from.
+    pub(super) full_until: Option<Instant>,
+}
+
+impl Flow {
+    /// Returns when a slow link with `node` last moved, if that concerns the operation `id`.
+    pub(super) fn moved_at(&self, node: NodeId, id: OpId) -> Option<Instant> {
+        self.moved_at.get(&node).copied().filter(|_| id.0 > self.periods[0])
+    }
+}
+
+impl Coordinator {
+    /// Counts `bytes` of requests for a shard of a peer. Returns a request that must follow them, if any.
+    /// Takes constant time, and linear time in the number of links when it returns one.
+    #[inline]
+    pub fn on_sent(
+        &mut self,
+        now: Instant,
+        to: (NodeId, u16),
+        bytes: usize,
+    ) -> Option<PeerRequest> {
+        let window = self.flow.windows.entry(to).or_default();
+        window.unmarked_bytes += bytes;
+        if window.unmarked_bytes < MARK_BYTES {
+            return None;
+        }
+        let (id, mut bytes) = (self.ops.skip(), std::mem::take(&mut window.unmarked_bytes));
+        window.marked_bytes += bytes;
+        match window.marks.len() {
+            0 => window.advanced_at = now,
+            MARK_COUNT_MAX => bytes += window.marks.pop_back().map_or(0, |it| it.1),
+            _ => {}
+        }
+        window.marks.push_back((id, bytes));
+        self.skew.record_send(id, now);
+        self.check_windows(now);
+        let epoch = self.view.as_ref().map_or(0, |it| it.epoch());
+        Some(PeerRequest { id: request_id(id, 0), epoch, kind: PeerRequestKind::Clock })
+    }
+
+    /// Handles the reply to the clock request `id`.
+    pub(super) fn on_mark(&mut self, now: Instant, from: NodeId, id: OpId) {
+        for (_, window) in self.flow.windows.range_mut((from, 0)..=(from, u16::MAX)) {
+            if let Ok(at) = window.marks.binary_search_by_key(&id, |it| it.0) {
+                window.marked_bytes -= window.marks.drain(..=at).map(|it| it.1).sum::<usize>();
+                window.advanced_at = now;
+            }
+        }
+        self.check_windows(now);
+    }
+
+    /// Forgets the links to a peer that will not answer its outstanding requests.
+    pub(super) fn reset_flow(&mut self, now: Instant, node: NodeId) {
+        self.flow.windows.retain(|(to, _), _| *to != node);
+        self.flow.moved_at.remove(&node);
+        self.check_windows(now);
+    }
+
+    /// Records that a slow link with `node` has delivered bytes, in either direction. Returns the
+    /// operation after which all may be waiting for that link.
+    pub fn on_link_moved(&mut self, now: Instant, node: NodeId) -> OpId {
+        probe!(true, "a slow link moves");
+        if now >= self.flow.period_ends_at {
+            self.flow.periods = [self.flow.periods[1], self.ops.skip().0];
+            self.flow.period_ends_at = now + TRANSIT_MAX;
+        }
+        self.flow.moved_at.insert(node, now);
+        self.check_windows(now);
+        OpId(self.flow.periods[0])
+    }
+
+    pub(super) fn check_windows(&mut self, now: Instant) {
+        let millis = self.skew.base_round_trip().as_millis() as usize;
+        let bytes_max = WINDOW_BYTES + WINDOW_BYTES_PER_MILLISECOND * millis;
+        let Flow { windows, moved_at, full_until, .. } = &mut self.flow;
+        let full = windows.iter().filter(|(_, it)| it.marked_bytes >= bytes_max);
+        let heard = full.map(|((node, _), it)| {
+            (
+                *node,
+                moved_at.get(node).map_or(it.advanced_at, |at| it.advanced_at.max(*at)) + MEMORY,
+            )
+        });
+        let peers: BTreeMap<_, _> = heard.filter(|(_, until)| now < *until).collect();
+        let peer_count = self.view.as_ref().map_or(0, |it| it.reachable.len().saturating_sub(1));
+        *full_until = peers.values().copied().min().filter(|_| peers.len() >= peer_count.min(2));
+        probe!(full_until.is_some(), "the windows are full");
+    }
+
+    /// Returns true if no request should start until the peers have received more of the earlier ones.
+    #[inline]
+    pub fn is_window_full(&self) -> bool {
+        self.flow.full_until.is_some()
+    }
+
+    /// Returns true if a link with `node` has been slow but alive within the last second.
+    pub fn is_link_slow(&self, now: Instant, node: NodeId) -> bool {
+        self.flow.moved_at.get(&node).is_some_and(|at| now < *at + MEMORY)
+    }
+
+    /// Like [`Coordinator::is_link_slow`], for any peer.
+    pub fn has_slow_link(&self, now: Instant) -> bool {
+        self.flow.moved_at.values().any(|at| now < *at + MEMORY)
+    }
+
+    /// Returns the time to allow for a request to reach `node`, beyond its timeout.
+    pub fn transit_time(&self, now: Instant, node: NodeId) -> Duration {
+        if self.is_link_slow(now, node) { TRANSIT_MAX } else { Duration::ZERO }
+    }
+
+    /// Restarts the timeout of an operation from the last move of a slow link to one of its replicas.
+    /// Returns false if it has expired nevertheless.
+    pub(super) fn extend_deadline(&mut self, now: Instant, id: OpId) -> bool {
+        let Some(op) = self.ops.get_mut(id) else { return false };
+        let moved_at = op.peers().filter_map(|node| self.flow.moved_at(node, id)).max();
+        let deadline = moved_at.map(|at| at + self.config.request_timeout).filter(|at| *at > now);
+        deadline.map(|at| op.set_deadline(at)).is_some()
+    }
+}

@@ -1,0 +1,77 @@
+//! Tests of windows, and of timeouts on slow links.
+
+use std::time::Duration;
+
+use super::script::Script;
+use super::*;
+use crate::wire::message::Reply;
+
+const STEP: Duration = Duration::from_millis(100);
+
+/// Lets time pass while the link with `node` delivers bytes.
+fn transfer(script: &mut Script, node: u16, time: Duration) {
+    for _ in 0..time.as_millis() / STEP.as_millis() {
+        script.coordinator.on_link_moved(script.now().at, NodeId(node));
+        script.run_for(STEP);
+    }
+}
+
+/// Fills the window of a link, and returns its acknowledgement.
+fn fill(script: &mut Script, node: u16) -> Reply {
+    let mark = script.coordinator.on_sent(script.now().at, (NodeId(node), 0), 64 << 20);
+    Reply::new(mark.unwrap().id, ReplyKind::Clock)
+}
+
+#[test]
+fn write_waits_only_while_its_link_moves() {
+    let mut script = Script::new(3);
+    let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    transfer(&mut script, 2, TRANSIT_MAX);
+    assert_eq!(script.results.get(&op), None);
+    transfer(&mut script, 9, Duration::from_secs(5));
+    assert_unknown(&script.results[&op]);
+}
+
+#[test]
+fn stuck_write_ends_although_its_link_moves() {
+    let mut script = Script::new(3);
+    let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    transfer(&mut script, 2, 2 * TRANSIT_MAX);
+    assert_unknown(&script.results[&op]);
+}
+
+#[test]
+fn windows_hold_requests_until_bytes_are_acknowledged() {
+    let mut script = Script::new(3);
+    let acknowledgement = fill(&mut script, 2);
+    assert!(!script.coordinator.is_window_full(), "a quorum does not need the slowest peer");
+    fill(&mut script, 3);
+    assert!(script.coordinator.is_window_full());
+    script.coordinator.on_reply(script.now(), NodeId(2), acknowledgement, None);
+    assert!(!script.coordinator.is_window_full());
+}
+
+#[test]
+fn silent_or_lost_peer_holds_no_request() {
+    for is_lost in [false, true] {
+        let mut script = Script::new(3);
+        (2..=3).for_each(|node| _ = fill(&mut script, node));
+        if is_lost {
+            script.disconnect(3);
+        } else {
+            script.run_for(Duration::from_secs(1));
+        }
+        assert!(!script.coordinator.is_window_full());
+    }
+}
+
+#[test]
+fn only_lasting_partial_frames_are_reported() {
+    let mut stream = SlowStream::default();
+    let reads =
+        [(0, true), (1, false), (500, true), (510, true), (530, true), (540, true), (560, false)];
+    let reports = reads.map(|(millis, is_partial)| {
+        stream.on_read(crate::Instant::ZERO + Duration::from_millis(millis), is_partial)
+    });
+    assert_eq!(reports, [false, false, false, false, true, false, true]);
+}
