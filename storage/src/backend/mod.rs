@@ -438,8 +438,8 @@ pub trait Replicable {
     /// # Errors
     ///
     /// Any [`Error`] except [`Error::OutOfMemory`]; the head is unchanged. On a full disk, a head
-    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion, unless it is a part. So is
-    /// a larger one of which only the last bytes change, as they do in an election.
+    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion, unless it is a part or many
+    /// others are open. So is a larger one of which only the last bytes change, as they do in an election.
     fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error>;
 
     /// Returns true if a batch of about `bytes` bytes is too large for the reserve. The store sets space

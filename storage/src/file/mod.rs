@@ -410,7 +410,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn add_live_bytes(&mut self, meta: &RecordMeta) {
-        self.log.file_mut(meta.location.file).live_bytes += meta.record_bytes();
+        self.log.add_live_record(meta.location.file, meta.record_bytes() as usize);
     }
 
     /// Subtracts a record from the live bytes of its file.

@@ -213,10 +213,11 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         let unpack =
             |bytes: &'h [u8]| HeadState::unpack(&mut &*bytes).expect("the head was validated");
+        let large_bytes = if self.state.is_short_of_space { 1 } else { LARGE_HEAD_BYTES };
         let is_unwanted = |bytes: &'h [u8]| {
             let head = unpack(bytes);
             let is_large =
-                head.batch.parts.is_some() || head.batch.records.bytes().len() >= LARGE_HEAD_BYTES;
+                head.batch.parts.is_some() || head.batch.records.bytes().len() >= large_bytes;
             (is_large && !self.has_abandoned(&head))
                 || (head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch())
         };

@@ -326,12 +326,12 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     fn fail_round(&mut self, error: OpError) {
+        self.state.is_short_of_space |= error.is_lack_of_space() && !self.is_shared;
         if !error.is_lack_of_space() || self.is_shared || self.work.executed_count == 0 {
             return self.resign(Decline::Failed(error));
         }
         // The next term abandons the batch. Some of its commands may fit when they run alone.
         let was_alone = self.run_count() <= 1;
-        self.state.is_short_of_space = true;
         // The other groups are not at fault, and may free space.
         let mut executed = self.work.groups.range(..self.work.executed_count);
         let at_fault = was_alone.then(|| executed.position(|it| it.run_count > 0).unwrap_or(0));

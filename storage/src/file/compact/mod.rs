@@ -112,6 +112,8 @@ pub(super) struct Compaction {
     emptied: Vec<(FileId, LogPosition)>,
     /// Files whose records did not fit. They are skipped until another file has been emptied.
     abandoned: Vec<FileId>,
+    /// The client bytes at the last search, and the segment from which on there are only copies.
+    copies_since: Option<(u64, SegmentId)>,
 }
 
 /// The progress of compacting one segment.
@@ -317,6 +319,9 @@ impl<D: Disk> FileStorage<D> {
         }
         if !self.log.is_short() {
             self.compaction.abandoned.clear();
+        }
+        if self.compaction.copies_since.is_none_or(|it| it.0 != self.log.client_bytes) {
+            self.compaction.copies_since = Some((self.log.client_bytes, self.log.next_segment));
         }
         let selected = self
             .pick_for_space()

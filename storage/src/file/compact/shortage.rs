@@ -35,6 +35,7 @@ impl<D: Disk> FileStorage<D> {
             return None;
         }
         let (oldest_segments, denied) = (self.log.oldest_segments(), self.log.denied_priority());
+        let copies_since = self.compaction.copies_since.filter(|it| it.0 == self.log.client_bytes);
         let (mut candidates, mut oldest, mut tombstone_bytes) = (Vec::new(), None, 0);
         for (number, file) in self.log.numbered_files() {
             let retained = retained_bytes(number, file, &oldest_segments);
@@ -50,6 +51,8 @@ impl<D: Disk> FileStorage<D> {
             let share = u64::from(file.bytes) * GAIN_PERCENT_MIN / 100;
             let gain_min = match denied {
                 None | Some(Priority::Client) if is_active => retained.max(2 * share),
+                // Its padding is that of compaction, and would only be produced again.
+                _ if copies_since.is_some_and(|it| file.id >= it.1) => share.max(retained / 4),
                 None => share,
                 Some(_) => retained / PADDING_DIVISOR,
             };

@@ -33,12 +33,17 @@ use crate::backend::{Error, HeadKey, RESERVED_HEAD_BYTES_MAX, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
 
+/// A larger head has values or replies. It shrinks again once its batch is settled.
+const BARE_HEAD_BYTES_MAX: u64 = 1 << 10;
+
 /// The live record of each slot that has ever had a head.
 #[derive(Debug, Default)]
 pub(super) struct HeadIndex {
     /// Part 0, by slot number.
     heads: Vec<Option<HeadMeta>>,
     head_count: usize,
+    /// The total size of those that are not [bare](BARE_HEAD_BYTES_MAX).
+    unsettled_bytes: u64,
     parts: BTreeMap<HeadKey, HeadMeta>,
     /// The logged heads that are large enough to be amended.
     bases: BTreeMap<Slot, Base>,
@@ -60,6 +65,10 @@ impl HeadIndex {
         self.heads.resize(self.heads.len().max(index + 1), None);
         let previous = self.heads[index].replace(meta);
         self.head_count += usize::from(previous.is_none());
+        let unsettled =
+            |it: HeadMeta| Some(it.record_bytes()).filter(|it| *it > BARE_HEAD_BYTES_MAX);
+        self.unsettled_bytes += unsettled(meta).unwrap_or(0);
+        self.unsettled_bytes -= previous.and_then(unsettled).unwrap_or(0);
         previous
     }
 
@@ -132,14 +141,30 @@ impl<D: Disk> FileStorage<D> {
             let key = HeadKey { part: HeadKey::AMENDMENT, ..key };
             return self.log_head(key, Some(&amendment), Priority::Deletion);
         }
-        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
+        let is_reserved = head.is_none_or(|it| self.has_reserve_for(key, it));
         let claimed = head.and_then(|it| self.claimed_bytes(key, it));
         if let Some(bytes) = claimed {
             self.with_space(Priority::Client, |log, _| log.claim(key, bytes))?;
         }
-        self.log_head(key, head, if is_small { Priority::Deletion } else { Priority::Repair })?;
+        self.log_head(key, head, if is_reserved { Priority::Deletion } else { Priority::Repair })?;
         self.on_head_logged(key, head.unwrap_or_default(), claimed);
         Ok(())
+    }
+
+    /// Returns true if a head may use the space that is reserved for deletions. Open batches must leave
+    /// half of that, or there would be none for applying them.
+    fn has_reserve_for(&self, key: HeadKey, head: &[u8]) -> bool {
+        let bytes = record_bytes(size_of::<Slot>() + head.len()) as u64;
+        let unsettled_bytes = self.heads.unsettled_bytes;
+        key.part == 0
+            && head.len() <= RESERVED_HEAD_BYTES_MAX
+            && (bytes <= BARE_HEAD_BYTES_MAX || {
+                let replaced_bytes = self.heads.get(key).map_or(0, |it| it.record_bytes());
+                let other_bytes = unsettled_bytes.saturating_sub(replaced_bytes);
+                bytes <= replaced_bytes
+                    || other_bytes == 0
+                    || other_bytes + bytes <= self.log.deletion_bytes() / 2
+            })
     }
 
     fn log_head(

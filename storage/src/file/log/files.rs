@@ -76,6 +76,8 @@ pub(in crate::file) struct FileMeta {
     /// Bytes of the tombstones that are not in the index, and the newest origin among them.
     pub(in crate::file) tombstone_bytes: u64,
     pub(in crate::file) tombstone_origin: SegmentId,
+    /// The size of the longest record, if that may not fit into every file, or else 0.
+    pub(in crate::file) longest_bytes: usize,
     /// Number of reads in flight. The file cannot be recycled until they complete.
     pub(in crate::file) reader_count: u32,
     pub(in crate::file) damage: FileDamage,
@@ -231,7 +233,7 @@ impl<D: Disk> Wal<D> {
             bytes /= 2;
         }
         let needed = self.waiting_record_bytes.map_or(0, |it| self.file_bytes_for(it));
-        bytes.max(needed.next_power_of_two())
+        bytes.max(needed.max(self.totals.file_bytes_min).next_power_of_two())
     }
 
     /// Starts creating a file, unless it is too early to retry after a failure.

@@ -227,7 +227,7 @@ pub(super) struct Wal<D> {
     reserved: Reserved,
     /// Size of the next new file.
     next_file_bytes: usize,
-    next_segment: SegmentId,
+    pub(super) next_segment: SegmentId,
     /// The commit to which records are appended.
     open_commit: Option<Commit>,
     /// Closed commits that are waiting to be written, oldest first.

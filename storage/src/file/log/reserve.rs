@@ -13,13 +13,16 @@
 //! | repairs (replicas) | 7/8 `F` | No tombstone is collected until the replicas have converged. |
 //! | consumers | `F`/8 | They record a job before they remove it. |
 //!
+//! The first files of a store are small. Clients must leave compaction's share in files that can take the
+//! longest record.
+//!
 //! # Invariants
 //!
 //! - Only [`Priority::Overdraft`] and a flush take from compaction's share, and compaction returns
 //!   what it takes. Dead records and padding can therefore always be turned into writable space.
 
-use super::{ActiveSegment, FileMeta, FileState, Priority, Wal};
-use crate::disk::{BLOCK_BYTES, Disk};
+use super::{ActiveSegment, FIRST_FILE_BYTES, FileMeta, FileState, Priority, Wal};
+use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::file::format::{DATA_START, SegmentId, toc_bytes};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -35,6 +38,9 @@ pub(super) struct FileTotals {
     /// The largest oversized file that is not free. `largest_bytes` excludes oversized files.
     pub(super) oversized_bytes: u64,
     pub(super) empty_bytes: u64,
+    /// The size of a file that can take every record, and the part of `empty_bytes` in smaller ones.
+    pub(super) file_bytes_min: usize,
+    undersized_bytes: u64,
     segment_bytes: u64,
     pub(super) segment_count: usize,
 }
@@ -47,7 +53,10 @@ pub(in crate::file) fn capacity(file: &FileMeta) -> u64 {
 impl<D: Disk> Wal<D> {
     /// Must be called whenever a file becomes empty or ceases to be.
     pub(super) fn update_totals(&mut self) {
-        let mut totals = FileTotals::default();
+        let longest =
+            self.numbered_files().map(|(_, it)| it.longest_bytes).max().filter(|it| *it > 0);
+        let file_bytes_min = longest.map_or(0, |it| self.file_bytes_for(it));
+        let mut totals = FileTotals { file_bytes_min, ..FileTotals::default() };
         for (number, file) in self.numbered_files() {
             match file.state {
                 FileState::Free if self.oversized.claims.holds(number) => continue,
@@ -57,7 +66,11 @@ impl<D: Disk> Wal<D> {
                     totals.segment_bytes += capacity(file);
                     totals.segment_count += 1;
                 }
-                _ => totals.empty_bytes += capacity(file),
+                _ => {
+                    totals.empty_bytes += capacity(file);
+                    let is_undersized = (file.bytes as usize) < file_bytes_min;
+                    totals.undersized_bytes += if is_undersized { capacity(file) } else { 0 };
+                }
             }
             if !self.is_oversized(file) {
                 totals.largest_bytes = totals.largest_bytes.max(capacity(file));
@@ -68,12 +81,31 @@ impl<D: Disk> Wal<D> {
         self.totals = totals;
     }
 
+    /// Counts a record of `bytes` bytes as live, so that compaction may have to copy it.
+    #[inline]
+    pub(in crate::file) fn add_live_record(&mut self, file: FileId, bytes: usize) {
+        self.file_mut(file).live_bytes += bytes as u64;
+        if bytes > FIRST_FILE_BYTES / 2
+            && bytes > self.file(file).longest_bytes
+            && !self.needs_oversized(bytes)
+        {
+            self.file_mut(file).longest_bytes = bytes;
+            self.update_totals();
+        }
+    }
+
+    /// Returns the share of deletions.
+    pub(in crate::file) fn deletion_bytes(&self) -> u64 {
+        let FileTotals { largest_bytes: file, segment_bytes, .. } = self.totals;
+        file / 8 + (segment_bytes / 64).min(DELETION_FILES_MAX * file)
+    }
+
     /// Returns the writable bytes that an append of this priority must leave.
     pub(super) fn reserved_bytes(&self, priority: Priority) -> u64 {
         let FileTotals { largest_bytes: file, segment_bytes, segment_count, .. } = self.totals;
         let largest = file.max(self.totals.oversized_bytes);
         let compaction = largest + largest / 32 + 2 * BLOCK;
-        let deletions = file / 8 + (segment_bytes / 64).min(DELETION_FILES_MAX * file);
+        let deletions = self.deletion_bytes();
         let (all_heads, repairs) =
             self.missing_head_count.map_or((0, 0), |count| (count * HEAD_BYTES, file - file / 8));
         // These limits keep a disk of a few megabytes usable.
@@ -87,7 +119,10 @@ impl<D: Disk> Wal<D> {
             Priority::Deletion => unborrowed,
             Priority::Repair => unborrowed + deletions + heads,
             Priority::Consumer => unborrowed + deletions + heads + repairs,
-            Priority::Client => compaction + deletions + heads_for_clients + repairs + file / 8,
+            Priority::Client => {
+                let others = deletions + heads_for_clients + repairs + file / 8;
+                compaction + others.max(self.totals.undersized_bytes)
+            }
         }
     }
 

@@ -18,7 +18,8 @@ use crate::backend::HeadKey;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking, zeroed};
 use crate::file::FileStorage;
 use crate::file::format::{
-    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at,
+    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, size_u32, u32_at, u64_at,
+    version_at,
 };
 use crate::file::heads::{HeadIndex, HeadMeta};
 use crate::file::index::{DumpReader, Index, Location};
@@ -48,6 +49,7 @@ const SEGMENT_AT: usize = 4;
 const DATA_END_AT: usize = 8;
 const TOMBSTONE_ORIGIN_AT: usize = 12;
 const LIVE_BYTES_AT: usize = 16;
+const LONGEST_BYTES_AT: usize = 20;
 const TOMBSTONE_BYTES_AT: usize = 24;
 const EXPIRED_BYTES_AT: usize = 32;
 const FILE_ENTRY_BYTES: usize = 40;
@@ -113,7 +115,8 @@ fn encode_file_entry(number: FileId, file: &FileMeta) -> [u8; FILE_ENTRY_BYTES] 
     put_u32(&mut entry, SEGMENT_AT, file.id.0);
     put_u32(&mut entry, DATA_END_AT, file.data_end);
     put_u32(&mut entry, TOMBSTONE_ORIGIN_AT, file.tombstone_origin.0);
-    put_u64(&mut entry, LIVE_BYTES_AT, file.live_bytes);
+    put_u32(&mut entry, LIVE_BYTES_AT, size_u32(file.live_bytes as usize));
+    put_u32(&mut entry, LONGEST_BYTES_AT, size_u32(file.longest_bytes));
     put_u64(&mut entry, TOMBSTONE_BYTES_AT, file.tombstone_bytes);
     put_u64(&mut entry, EXPIRED_BYTES_AT, file.expired_bytes);
     entry
@@ -128,7 +131,8 @@ fn apply_file_entry(entry: &[u8], files: &mut [Option<FileMeta>]) -> Option<()> 
     file.state = FileState::Sealed;
     file.data_end = u32_at(entry, DATA_END_AT);
     file.tombstone_origin = SegmentId(u32_at(entry, TOMBSTONE_ORIGIN_AT));
-    file.live_bytes = u64_at(entry, LIVE_BYTES_AT);
+    file.live_bytes = u32_at(entry, LIVE_BYTES_AT).into();
+    file.longest_bytes = u32_at(entry, LONGEST_BYTES_AT) as usize;
     file.tombstone_bytes = u64_at(entry, TOMBSTONE_BYTES_AT);
     file.expired_bytes = u64_at(entry, EXPIRED_BYTES_AT);
     Some(())

@@ -280,6 +280,45 @@ fn apply_on_full_disk(seed: u64, segment_bytes: u32, bytes_max: usize) -> usize 
     staged.len()
 }
 
+/// On a full disk, consumers rewrite values in many slots at once.
+#[test]
+fn open_batches_leave_space_for_their_commits() {
+    for seed in 0..crash::seed_count() / 20 {
+        let mut rng = Rng::with_seed(seed);
+        let capacity_bytes = Some(rng.u64(1 << 20..2 << 20));
+        let disk = SimulatedDisk::new(seed, Faults { capacity_bytes, ..Faults::NONE });
+        let mut fx = Fixture::open_replica(disk.clone());
+        let value = vec![7; rng.usize(2_000..16_000)];
+        let fits = |key: &Vec<u8>| retry(&mut fx, |fx| fx.write(key, Some(&value), None)).is_ok();
+        let (keys, mut open): (Vec<_>, _) = ((0..).map(key).take_while(fits).collect(), Vec::new());
+        for (number, key) in (0..).zip(keys.iter().chain(&keys)) {
+            let record =
+                Mutation::new(key, Some(&value), contract::version((1 << 20) + u64::from(number)));
+            let (head, token) =
+                (HeadKey::from(Slot::new(number).unwrap()), contract::token_of(key));
+            let vote = retry(&mut fx, |fx| {
+                fx.store.admit_consumer(&[(token, record)], fx.now)?;
+                fx.store.put_head(head, Some(&encode(head, &record, 0)))
+            });
+            open.extend(vote.map(|()| (head, token, record)));
+            if rng.u8(..100) == 0 {
+                fx.commit();
+                fx = fx.crash(&disk);
+            }
+        }
+        assert!(!open.is_empty());
+        rng.shuffle(&mut open);
+        for (head, token, record) in open {
+            let promise =
+                retry(&mut fx, |fx| fx.store.put_head(head, Some(&encode(head, &record, 1))));
+            let commit =
+                retry(&mut fx, |fx| fx.store.repair(token, &record, fx.now, Reserve::Committed));
+            let close = retry(&mut fx, |fx| fx.store.put_head(head, Some(b"closed")));
+            assert_eq!([promise.err(), commit.err(), close.err()], [None; 3], "seed {seed}");
+        }
+    }
+}
+
 #[test]
 fn file_for_an_abandoned_vote_is_released() {
     let mut fx = Fixture::open_replica(SimulatedDisk::new(1, Faults::NONE));
@@ -325,5 +364,41 @@ fn rejected_long_value_blocks_no_other_record() {
         );
         let head = vec![number; 100_000];
         assert_eq!(retry(&mut fx, |fx| fx.store.put_head(KEPT.into(), Some(&head))), Ok(()));
+    }
+}
+
+/// The long values stay, and each shares its file with short ones that are deleted.
+#[test]
+#[ignore = "slow"]
+fn full_disk_can_compact_around_long_values() {
+    for seed in 0..8 {
+        let mut rng = Rng::with_seed(seed);
+        let capacity_bytes = Some(rng.u64(65 << 20..100 << 20));
+        let disk = SimulatedDisk::new(seed, Faults { capacity_bytes, ..Faults::NONE });
+        let mut fx = Fixture::open(disk.clone(), file_options(64 << 20, 0));
+        let value = vec![7; rng.usize(8 << 20..11 << 20)];
+        let write = |fx: &mut Fixture, number, len| {
+            retry(fx, |fx| fx.write(&key(number), Some(&value[..len]), None)).is_ok()
+        };
+        let mut count = 0;
+        while write(&mut fx, count, if count % 60 == 0 { value.len() } else { 100_000 })
+            || count % 60 == 0
+        {
+            count += 1;
+            if count % 60 == 1 && seed % 3 > 0 {
+                if seed % 3 == 1 {
+                    fx.commit();
+                } else {
+                    fx.store.close();
+                }
+                fx = fx.crash(&disk);
+            }
+        }
+        let mut empty = fx.store.log.files.iter().flatten().filter(|it| !it.has_records());
+        assert!(empty.any(|it| it.bytes as usize > value.len()), "seed {seed}");
+        (0..count).filter(|it| it % 60 > 0).for_each(|it| fx.delete(&key(it)));
+        (0..20_000).for_each(|_| fx.tick_after(Duration::from_millis(1)));
+        let written = (count..2 * count).take_while(|it| write(&mut fx, *it, 100_000)).count();
+        assert!(written > count as usize / 8, "seed {seed}: {written} of {count}");
     }
 }

@@ -1,4 +1,4 @@
-//! Values that exceed a file of the write-ahead log, on disks that fill up and stay full.
+//! A few large values or many smaller ones, on disks that fill up and stay full.
 //!
 //! Other runs free the disk before they check for progress. Here every request must finish while it
 //! is full. Reads and deletions must succeed, and other writes either succeed or have no effect.
@@ -18,10 +18,10 @@ use crate::world::effect::Completion;
 
 /// The seeds that run this workload.
 pub(crate) const SEEDS: Range<u64> = 2 << 32..3 << 32;
-/// Pairs of a segment size and the size of the longest value, in MiB. With the default segment size, the
-/// files of a small store are smaller than its longest values.
-const SIZES: [(u32, usize); 4] = [(1, 3), (2, 3), (1, 1), (64, 12)];
-const KEY_COUNT: usize = 12;
+/// The segment size in MiB, the size of the longest value in KiB, and the number of keys. With the default
+/// segment size, the files of a small store are smaller than its longest values.
+const SIZES: [(u32, usize, usize); 4] =
+    [(1, 3_072, 12), (2, 3_072, 12), (1, 1_024, 40), (64, 12_288, 12)];
 const ROUND_COUNT: usize = 30;
 /// Simulated time. Only a request that is stuck reaches it.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,6 +37,8 @@ enum Command {
     Set(usize),
     GetSet(usize),
     Append(usize),
+    /// Writes the value again, but counts as a consumer.
+    Expire,
     Strlen,
     Del,
 }
@@ -59,6 +61,7 @@ impl Command {
             Self::Set(bytes) => ("SET", Some(bytes)),
             Self::GetSet(bytes) => ("GETSET", Some(bytes)),
             Self::Append(bytes) => ("APPEND", Some(bytes)),
+            Self::Expire => ("EXPIRE", Some(6)),
             Self::Strlen => ("STRLEN", None),
             Self::Del => ("DEL", None),
         }
@@ -72,6 +75,7 @@ impl Command {
             Self::GetSet(bytes) => (format!("${length}\r"), bytes),
             Self::Append(bytes) => (format!(":{}\r", length + bytes), length + bytes),
             Self::Strlen => (format!(":{length}\r"), length),
+            Self::Expire => (format!(":{}\r", length.min(1)), length),
             Self::Del => (format!(":{}\r", length.min(1)), 0),
         }
     }
@@ -82,23 +86,25 @@ struct Run<'a> {
     rng: &'a mut Rng,
     slot_count: usize,
     /// The length of each value, or 0.
-    lengths: [usize; KEY_COUNT],
+    lengths: Vec<usize>,
     report: Report,
 }
 
 pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
-    let seed = cluster.options.seed;
-    let bytes_max = SIZES[seed as usize % SIZES.len()].1 << 20;
-    let (slot_count, full_from) = ([1, 3][rng.usize(..2)], rng.usize(3..10));
-    let mut run = Run { cluster, rng, slot_count, lengths: [0; _], report: Report::default() };
+    let (_, kibibytes, key_count) = SIZES[cluster.options.seed as usize % SIZES.len()];
+    let (slot_count, full_from) = ([1, key_count / 4, key_count][rng.usize(..3)], rng.usize(3..10));
+    let (bytes_max, lengths) = (kibibytes << 10, vec![0; key_count]);
+    let mut run = Run { cluster, rng, slot_count, lengths, report: Report::default() };
     for round in 0..ROUND_COUNT {
         if round == full_from {
             run.limit_disks(5 * bytes_max as u64);
         }
-        let count = run.rng.usize(1..=3);
-        let keys = run.rng.choose_multiple(0..KEY_COUNT, count);
-        let commands: Vec<_> =
-            keys.into_iter().map(|it| (it, Command::draw(run.rng, bytes_max))).collect();
+        let is_uniform = run.rng.u8(..4) == 0 && round > full_from;
+        let count = run.rng.usize(1..=if is_uniform { key_count } else { key_count / 4 });
+        let keys = run.rng.choose_multiple(0..key_count, count);
+        let mut draw =
+            || if is_uniform { Command::Expire } else { Command::draw(run.rng, bytes_max) };
+        let commands: Vec<_> = keys.into_iter().map(|it| (it, draw())).collect();
         if run.rng.u8(..5) == 0 {
             run.interrupt(&commands);
         } else {
@@ -111,7 +117,7 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
         }
     }
     for command in [Command::Strlen, Command::Del] {
-        (0..KEY_COUNT).for_each(|key| run.finish(&[(key, command)]));
+        (0..key_count).for_each(|key| run.finish(&[(key, command)]));
     }
     run.report
 }
@@ -131,7 +137,7 @@ impl Run<'_> {
             let node = self.rng.usize(..self.cluster.node_count() - 1);
             let name = format!("{{{}}}{key}", key % self.slot_count);
             let (verb, bytes) = command.name_and_bytes();
-            let value = bytes.map(|it| vec![self.rng.u8(..); it]);
+            let value = bytes.map(|it| vec![self.rng.u8(b'1'..=b'9'); it]);
             let mut args = vec![verb.as_bytes(), name.as_bytes()];
             args.extend(value.as_deref());
             self.cluster.log(|| format!("n{node} starts {command:?} of {name}"));
