@@ -10,6 +10,7 @@ LOADER is a faster binary for the bulk writes, if GRIDKV is not optimised.
 import random
 import sys
 import tempfile
+import time
 from contextlib import contextmanager
 
 from harness import REPOSITORY, UNTUNED, Cluster, expect, until
@@ -62,6 +63,12 @@ def uploading(size):
         yield cluster, cluster.start(**UNTUNED, snapshot_to=target), target
 
 
+def is_compacting(node):
+    before = node.metric("wal_compacted_bytes_total")
+    time.sleep(3)
+    return node.metric("wal_compacted_bytes_total") > before
+
+
 def sample(percent):
     return random.sample(range(KEY_COUNT), KEY_COUNT * percent // 100)
 
@@ -73,7 +80,9 @@ with uploading(1) as (cluster, nodes, target):
     second = back_up(nodes, "second")
     print(f"{KEY_COUNT // 1000} MB: {first:.0f} MB, then {second:.0f} MB after a change of 1 % ({second / first:.1%})", flush=True)
     load(nodes, sample(40))
-    until(lambda: back_up(nodes, f"settle{random.getrandbits(32)}") < first / 1000 + 1, "compaction to end", 3600)
+    # Polling with snapshots might never end, because each closes a segment, which can cause more compaction.
+    until(lambda: not is_compacting(nodes[0]), "compaction to end", 3600)
+    back_up(nodes, "settled")
     for round in range(3):
         changed = write(nodes[0], sample(1))
         sent = back_up(nodes, f"later{round}")
