@@ -13,6 +13,9 @@ use crate::backend::{Error, Reserve, Revocable, Tombstones};
 use crate::disk::Disk;
 use crate::memory::check_size;
 
+/// The deletion of a collection may write this many bytes of values.
+const BOOKKEEPING_BYTES_MAX: usize = 256;
+
 impl<D: Disk> FileStorage<D> {
     /// Returns true if the index may accept a new key beyond the memory limit. See [`Reserve`].
     pub(super) fn may_exceed_limit(
@@ -39,6 +42,11 @@ impl<D: Disk> FileStorage<D> {
         dirty.map_or(meta.payload_bytes as usize, Dirty::payload_bytes)
     }
 
+    /// Returns true if replacing a record frees nothing on a full disk, because a snapshot has its file.
+    fn is_held(&self, meta: &RecordMeta) -> bool {
+        self.log.is_short() && self.log.disk.is_hard_linked(meta.location.file)
+    }
+
     /// Returns the priority of a single mutation that replaces `old`.
     pub(super) fn priority_of(
         &self,
@@ -51,7 +59,9 @@ impl<D: Disk> FileStorage<D> {
         let is_dead =
             mutation.value.is_none() || (!is_replica && is_expired(mutation.expires_at, self.now));
         let shrinks = mutation.value_type != ValueType::String
-            && old.is_some_and(|old| payload_bytes(mutation) < self.current_bytes(token, &old));
+            && old.is_some_and(|old| {
+                payload_bytes(mutation) < self.current_bytes(token, &old) && !self.is_held(&old)
+            });
         match reserve {
             // This tombstone frees nothing, and stays until it is collected.
             None if is_dead && is_replica && old.is_none() => Priority::Repair,
@@ -83,7 +93,7 @@ impl<D: Disk> FileStorage<D> {
         priority: Priority,
     ) -> Result<Priority, Error> {
         let (mut added, mut replaced, mut new_keys) = (0, 0, Vec::new());
-        let (mut has_value, mut has_string) = (false, false);
+        let (mut has_value, mut has_string, mut held_bytes) = (false, false, 0);
         for (token, mutation) in mutations {
             check_size(mutation)?;
             // A marker is needed by a transaction that deletes too.
@@ -95,6 +105,8 @@ impl<D: Disk> FileStorage<D> {
             replaced += old.map_or(0, |old| self.current_bytes(*token, &old));
             if mutation.value.is_some() {
                 has_value = true;
+                held_bytes +=
+                    old.filter(|it| self.is_held(it)).map_or(0, |_| payload_bytes(mutation));
                 has_string |= mutation.value_type == ValueType::String;
                 new_keys.extend(old.is_none().then_some(key_id));
             }
@@ -107,6 +119,7 @@ impl<D: Disk> FileStorage<D> {
         self.memory_bytes_max = limit;
         reserved?;
         let shrinks = match priority {
+            _ if held_bytes > BOOKKEEPING_BYTES_MAX && 2 * added > replaced => false,
             Priority::Client => added < replaced && !has_string,
             _ => added <= replaced,
         };

@@ -156,3 +156,29 @@ fn linked_file_waits_for_the_floor() {
         assert_eq!(log.may_free(file), floor == initial);
     }
 }
+
+#[test]
+fn rewrites_of_linked_records_spare_the_reserve() {
+    let disk = SimulatedDisk::new(1, Faults { capacity_bytes: Some(2 << 20), ..Faults::NONE });
+    let links = Rc::new(RefCell::new(Links::default()));
+    let mut fx = Fixture::open(LinkedDisk { disk, links: Rc::clone(&links) }, small_options());
+    let value = [7; 3_000];
+    let fits = |key: &Vec<u8>| retry(&mut fx, |fx| fx.write(key, Some(&value), None)).is_ok();
+    let keys: Vec<_> = (0..).map(key).take_while(fits).collect();
+    (0..1_000).for_each(|_| fx.tick());
+    let sealed = fx.store.log.numbered_files().filter(|(_, it)| it.state == FileState::Sealed);
+    links.borrow_mut().shared.extend(sealed.map(|it| it.0));
+    for key in &keys {
+        let version = contract::version(1 << 20);
+        let batch = [(contract::token_of(key), Mutation::new(key, Some(&value), version))];
+        if retry(&mut fx, |fx| fx.store.admit_consumer(&batch, fx.now)).is_ok() {
+            fx.store.apply_all(&batch, fx.now);
+            fx.commit();
+        }
+    }
+    for key in &keys {
+        let tombstone = Mutation::new(key, None, contract::version(2 << 20));
+        retry(&mut fx, |fx| fx.store.apply(contract::token_of(key), &tombstone, fx.now)).unwrap();
+        fx.commit();
+    }
+}

@@ -273,3 +273,17 @@ impl Fixture {
         panic!("the store never becomes idle: {:?}", self.stats());
     }
 }
+
+/// Repeats an operation while the store asks for that.
+pub(super) fn retry<D: Disk, T>(
+    fx: &mut Fixture<D>,
+    operation: impl Fn(&mut Fixture<D>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    for _ in 0..1_000 {
+        match operation(fx) {
+            Err(error @ Error::Busy(_)) => fx.wait_if_busy(error),
+            result => return result,
+        }
+    }
+    panic!("the store stays busy");
+}

@@ -172,20 +172,6 @@ fn parts_are_recovered_beside_their_head() {
     }
 }
 
-/// Repeats an operation while the store asks for that.
-fn retry<T>(
-    fx: &mut Fixture,
-    operation: impl Fn(&mut Fixture) -> Result<T, Error>,
-) -> Result<T, Error> {
-    for _ in 0..1_000 {
-        match operation(fx) {
-            Err(error @ Error::Busy(_)) => fx.wait_if_busy(error),
-            result => return result,
-        }
-    }
-    panic!("the store stays busy");
-}
-
 /// Returns a part with one record, or a head whose open batch has seen this many elections.
 fn encode(key: HeadKey, record: &Mutation<'_>, election_count: u32) -> Vec<u8> {
     let (mut bytes, mut stored, empty) = (Vec::new(), Vec::new(), Head::default());
