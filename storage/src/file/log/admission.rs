@@ -38,6 +38,8 @@ impl<D: Disk> Wal<D> {
         }
         if priority == Priority::Client {
             self.waiting_record_bytes.take_if(|waiting| *waiting <= bytes);
+        } else {
+            self.end_redemption(bytes);
         }
         Ok(())
     }

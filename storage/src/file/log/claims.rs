@@ -176,6 +176,13 @@ impl<D: Disk> Wal<D> {
         true
     }
 
+    /// Lets others use the spare if the record of `bytes` bytes for which it was redeemed has found other space.
+    #[inline]
+    pub(super) fn end_redemption(&mut self, bytes: usize) {
+        let spare = self.spare;
+        self.oversized.claims.redeemed.take_if(|it| (it.record_bytes, it.file) == (bytes, spare));
+    }
+
     /// Returns true until the file of a redeemed claim is ready.
     pub(super) fn is_redeeming(&self) -> bool {
         self.oversized.claims.redeemed().is_some_and(|(file, _)| self.spare != Some(file))
