@@ -24,8 +24,6 @@ const SHORTAGE_COUNT: usize = 16;
 const BACKLOG_COUNT: u64 = 6;
 /// A node with a fast clock creates a collection through another leader, just before a flush.
 const FAST_ORIGIN_SEED: u64 = 0x252;
-/// The preferred leader has no space for the batch that it must adopt.
-const FULL_CANDIDATE_SEED: u64 = 0x2_0000_0058;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -140,7 +138,7 @@ fn requests_finish_while_disks_stay_full() {
     // Every fourth seed has much longer values, and takes longer.
     let seeds =
         crate::schedules::full_disks::SEEDS.take(30).filter(|it| it % 4 < 3 || it % 16 == 3);
-    let (report, count) = run_all(crate::schedules::run, seeds.chain([FULL_CANDIDATE_SEED]));
+    let (report, count) = run_all(crate::schedules::run, seeds);
     crate::schedules::assert_coverage(&report, count);
 }
 

@@ -321,7 +321,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             // The group was sent before its link was known to be slow. The next one has more time.
             Decline::Expired if expired_in_transit => {
-                self.state.hint = Hint::new(self.now.at, from)
+                self.state.hint = Hint::new(self.now.at, from);
             }
             // Asking another node would only depose a leader that is not at fault.
             Decline::Expired => {

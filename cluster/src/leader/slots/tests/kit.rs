@@ -245,6 +245,11 @@ impl Trio {
         self.in_flight.remove(at)
     }
 
+    /// Responds to a message on behalf of its receiver.
+    pub(super) fn respond(&mut self, sent: &Sent, response: &Message<'_>) {
+        self.receive(sent.to, sent.from, (sent.instance, sent.id), response);
+    }
+
     /// Replaces the slots of a member with those in its log. Returns false if the head is incomplete.
     pub(super) fn restart(&mut self, at: usize) -> bool {
         let Member { host, slots, coordinator, .. } = &mut self.members[at];

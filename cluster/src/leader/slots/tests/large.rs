@@ -4,9 +4,9 @@ use super::kit::{SLOT, Sent, Trio, without};
 use super::ok;
 use super::replica::{Op, PART_COUNT, TOKEN, WORDS};
 use crate::leader::slots::{Address, Event, Failure, Sender};
-use crate::leader::{Decline, Group, Message};
+use crate::leader::{Decline, Group, Message, Term};
 use crate::model::archive::{List, Packed};
-use crate::quorum::OpError;
+use crate::quorum::{OpError, ReplicaState};
 use crate::wire::message::Reason;
 use crate::{Timestamp, Version};
 
@@ -242,4 +242,36 @@ fn large_batch_of_a_minority_is_dropped() {
     assert!(trio.head(0).batch().parts.is_some() && trio.restart(0));
     trio.submit(1, Op::Get).wait(500, |_| true);
     assert_eq!((trio.results(1), applied_counts(&trio)), (ok(&["x"]), [0; 3]));
+}
+
+/// The preferred leader is the only replica that lacks the open batch.
+#[test]
+fn full_candidate_yields_to_other_full_replicas() {
+    let mut trio = Trio::led();
+    trio.submit(1, Op::LargeAppend);
+    let arrives = |it: &Sent| without(0)(it) && !matches!(it.message(), Message::Accepted);
+    wait_until(&mut trio, arrives, |it| it.head(2).batch().parts.is_some());
+    assert!(trio.restart(1) && trio.restart(2));
+    trio.members.iter_mut().for_each(|it| it.host.is_full = true);
+    let term = Term { epoch: trio.epoch, counter: 100, leader: trio.members[0].id };
+    (0..3).for_each(|to| drop(trio.ask(0, to, &Message::Prepare(term))));
+    trio.submit(2, Op::Get).wait(2_000, |_| true);
+    assert!(matches!(trio.results(2)[..], [Ok(_)]));
+    assert_eq!(applied_counts(&trio), [0, PARTS, PARTS]);
+}
+
+#[test]
+fn refused_attempts_do_not_extend_a_timeout() {
+    let mut trio = Trio::led();
+    trio.members[1].replica_state = ReplicaState::Frozen;
+    trio.submit(1, Op::Get);
+    let reason = Decline::Failed(OpError::Refused(Reason::Frozen));
+    for _ in 0..300 {
+        trio.wait(10, |_| false);
+        for sent in std::mem::take(&mut trio.log) {
+            trio.respond(&sent, &Message::Extended { deadline: trio.now.wall, patience_ms: 100 });
+            trio.respond(&sent, &Message::Declined { reason, is_in_doubt: false });
+        }
+    }
+    assert!(matches!(trio.results(1)[..], [Err(Failure::NotApplied(_))]));
 }

@@ -319,6 +319,9 @@ impl Store for Replica {
     }
 
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Outcome {
+        if self.is_full && part.is_some() {
+            return Err(RecordError::Refused(Reason::OutOfMemory));
+        }
         self.put(number, part);
         Ok(())
     }
