@@ -7,13 +7,13 @@
 //!   | hash of the logged head (16 bytes) | its new last bytes |
 //! ```
 //!
-//! An amendment stays in the WAL until the next one, and is ignored once the slot has another head. It
-//! cannot apply again later, because the terms of a slot never decrease.
+//! An amendment is dead once the slot has another head. A recovery may still find it, but it
+//! cannot apply again, because the terms of a slot never decrease.
 
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 /// A smaller head is always logged as a whole.
-const HEAD_BYTES_MIN: usize = 16 << 10;
+pub(super) const HEAD_BYTES_MIN: usize = 16 << 10;
 /// Covers the fields of a head that have a fixed size.
 const TAIL_BYTES: usize = 256;
 

@@ -148,7 +148,17 @@ impl<D: Disk> FileStorage<D> {
         }
         self.log_head(key, head, if is_reserved { Priority::Deletion } else { Priority::Repair })?;
         self.on_head_logged(key, head.unwrap_or_default(), claimed);
+        if key.part == 0 {
+            self.drop_amendment(key.slot);
+        }
         Ok(())
+    }
+
+    /// Makes the amendment of a slot a dead record. It needs no removal, because it names its head.
+    fn drop_amendment(&mut self, slot: Slot) {
+        if let Some(meta) = self.heads.parts.remove(&HeadKey { part: HeadKey::AMENDMENT, slot }) {
+            self.log.file_mut(meta.location.file).live_bytes -= meta.record_bytes();
+        }
     }
 
     /// Returns true if a head may use the space that is reserved for deletions. Open batches must leave
@@ -248,6 +258,13 @@ impl<D: Disk> FileStorage<D> {
 
     /// Reads all heads into memory, blocking the caller. Adds the corrupt ones to `damages`.
     pub(super) fn load_heads(&mut self, damages: &mut Vec<Damage>) -> Result<(), RecoveryError> {
+        let is_amendable = |it: HeadMeta| it.payload_bytes as usize >= amendment::HEAD_BYTES_MIN;
+        let amended = self.heads.parts.keys().filter(|it| it.part == HeadKey::AMENDMENT);
+        for slot in amended.map(|it| it.slot).collect::<Vec<_>>() {
+            if !self.heads.get(slot.into()).is_some_and(is_amendable) {
+                self.drop_amendment(slot);
+            }
+        }
         let mut reads = ReadAhead::new(self.heads.iter().map(|(_, meta)| meta.blocks()));
         for (key, meta) in self.heads.iter() {
             let ByteRange { file, offset, len } = meta.blocks();

@@ -337,6 +337,33 @@ fn amendment_applies_only_to_its_own_head() {
 }
 
 #[test]
+fn damaged_amendment_counts_only_with_its_head() {
+    for (is_replaced, is_closed) in [(false, true), (true, true), (true, false)] {
+        let (mut fx, disk) = Fixture::new(1);
+        for last in [1, 2] {
+            let head = [&[7; 30_000][..], &[last]].concat();
+            retry(&mut fx, |fx| fx.store.put_head(KEPT.into(), Some(&head))).unwrap();
+        }
+        let amendment = HeadKey { part: HeadKey::AMENDMENT, slot: KEPT };
+        let Location { file, offset } = fx.store.heads.get(amendment).unwrap().location;
+        // Live data seals the file, and keeps compaction away from it.
+        (0..6).for_each(|number| _ = fx.set(&key(number), &[7; 25_000]));
+        if is_replaced {
+            contract::put_head(&mut fx.store, KEPT, Some(b"settled")).unwrap();
+        }
+        assert_eq!(fx.store.heads.get(amendment).is_none(), is_replaced);
+        fx.commit();
+        if is_closed {
+            fx.store.close();
+        }
+        let mut bytes = disk.bytes(file).unwrap();
+        bytes[offset as usize + RECORD_HEADER_BYTES + 30] ^= 1;
+        disk.put(file, bytes);
+        assert_eq!(fx.crash(&disk).stats().lost_count, u64::from(!is_replaced));
+    }
+}
+
+#[test]
 fn rejected_long_value_blocks_no_other_record() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let mut fx = Fixture::open(disk.clone(), file_options(64 << 20, 0));
