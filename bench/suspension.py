@@ -18,7 +18,7 @@ import sys
 import time
 from statistics import median
 
-from harness import UNTUNED, Client, Cluster, encode, failed
+from harness import UNTUNED, Client, Cluster, encode, expect, failed
 
 CLEAN_UP = """local names = redis.call('zrange', KEYS[1], 0, ARGV[1] - 1)
 for _, name in ipairs(names) do redis.call('hdel', KEYS[2], name) redis.call('zrem', KEYS[1], name) end return #names"""
@@ -189,7 +189,8 @@ def growth(directory, binary):
                         client.must("SELECT", len(pair) + 1)
                     before = sum(it.cpu_seconds() for it in nodes)
                     reply = client.pipeline(request(count))[-1]
-                    pair.append(reply if failed(reply) else f"{(sum(it.cpu_seconds() for it in nodes) - before) * 1e3:.0f}")
+                    expect(not failed(reply), f"{name}: {reply}"[:200])
+                    pair.append(f"{(sum(it.cpu_seconds() for it in nodes) - before) * 1e3:.0f}")
                 costs.append(" to ".join(pair))
         print(f"| {name} | {costs[0]} | {'; '.join(costs[1:])} |", flush=True)
 

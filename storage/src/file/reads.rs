@@ -35,6 +35,19 @@ struct ReadBytes {
     is_entire: bool,
 }
 
+impl ReadBytes {
+    /// Copies a short record out of its blocks. Requests are charged only for the record, which may be
+    /// a hundredth of them.
+    fn without_padding(self, meta: &RecordMeta) -> Self {
+        let len = record_bytes_max(meta.payload_bytes as usize);
+        if len >= BLOCK_BYTES {
+            return self;
+        }
+        let record = &self.bytes[self.start..self.bytes.len().min(self.start + len)];
+        Self { bytes: Bytes::copy_from_slice(record), start: 0, ..self }
+    }
+}
+
 /// A record that tickets pin in memory.
 pub(super) struct LoadedRecord {
     data: ReadBytes,
@@ -212,6 +225,10 @@ impl ReadRequest {
         let len = record_bytes_max(self.meta.payload_bytes as usize);
         if self.needs_value { len } else { len.min(KEY_READ_BYTES) }
     }
+
+    fn buffer_len(&self) -> usize {
+        (offset_in_block(self.meta.location) + self.len()).next_multiple_of(BLOCK_BYTES)
+    }
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -242,7 +259,7 @@ impl<D: Disk> FileStorage<D> {
         let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
         let data = ReadBytes { bytes: Bytes::from_owner(bytes), start: 0, is_entire: true };
-        self.insert_loaded(key_id, meta.location, data, ticket);
+        self.insert_loaded(key_id, meta, data, ticket);
         true
     }
 
@@ -261,7 +278,7 @@ impl<D: Disk> FileStorage<D> {
             let file = request.meta.location.file;
             let id = self.log.disk.submit(Op::Read { file, offset, buffer });
             self.reads.read_count += 1;
-            self.reads.in_flight_bytes += request.len();
+            self.reads.in_flight_bytes += request.buffer_len();
             let read = InFlightRead { request, ticket, started_at: self.log.now() };
             self.reads.in_flight.insert(id, read);
         }
@@ -274,7 +291,7 @@ impl<D: Disk> FileStorage<D> {
         buffer: Option<Buffer>,
     ) {
         let read = self.reads.in_flight.remove(&id).expect("the read is in flight");
-        self.reads.in_flight_bytes -= read.request.len();
+        self.reads.in_flight_bytes -= read.request.buffer_len();
         self.submit_reads();
         let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket, .. } = read;
         self.log.file_mut(meta.location.file).reader_count -= 1;
@@ -297,7 +314,7 @@ impl<D: Disk> FileStorage<D> {
             match self.verify(key_id, &meta, &bytes[start..], needs_value) {
                 Verdict::Valid { is_entire } => {
                     let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire };
-                    self.insert_loaded(key_id, meta.location, data, ticket);
+                    self.insert_loaded(key_id, &meta, data, ticket);
                 }
                 Verdict::Truncated => {
                     self.start_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
@@ -358,13 +375,8 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Pins a record for a ticket. Replaces an earlier copy that is stale or has only the key.
-    fn insert_loaded(
-        &mut self,
-        key_id: KeyId,
-        location: Location,
-        data: ReadBytes,
-        ticket: Ticket,
-    ) {
+    fn insert_loaded(&mut self, key_id: KeyId, meta: &RecordMeta, data: ReadBytes, ticket: Ticket) {
+        let (location, data) = (meta.location, data.without_padding(meta));
         let segment = self.log.file(location.file).id;
         let mut loaded = LoadedRecord { data, location, segment, pin_count: 1 };
         match self.reads.loaded.get_mut(&key_id) {
@@ -421,7 +433,7 @@ impl<D: Disk> FileStorage<D> {
             return Err(error);
         }
         let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire: true };
-        self.insert_loaded(key_id, meta.location, data, ticket);
+        self.insert_loaded(key_id, meta, data, ticket);
         Ok(ticket)
     }
 

@@ -1,7 +1,7 @@
 //! The memory budgets of a node, which its shards and its requests share.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok};
+use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::long_requests::{BURST_CLIENT_COUNT, burst};
 use gridkv_tests::server::ServerProcess;
@@ -23,6 +23,25 @@ fn concurrent_transactions_share_their_working_memory() {
     let script = "EVAL_RO local\ts=string.rep('v',4e6)redis.call('mget','a','b')return#s 0";
     let growth = burst(&server, &[script], &Value::Integer(4_000_000));
     assert!(growth < 200, "{growth} MiB for scripts");
+}
+
+/// A disk block for each key would take 240 MB.
+#[test]
+#[ignore = "slow"]
+fn cold_reads_keep_no_block_per_key() {
+    let (_directory, data) = temp_path("data");
+    let keys: Vec<_> = (0..60_000 / BURST_CLIENT_COUNT).map(|it| format!("{{$}}{it}")).collect();
+    let mut server = ServerProcess::on_disk(&data, "--cores 1");
+    let mut client = server.connect();
+    for number in 0..BURST_CLIENT_COUNT {
+        let write = format!("MSET {} v", keys.join(" v ")).replace('$', &number.to_string());
+        assert_eq!(client.cmd(&write), ok());
+    }
+    server.terminate();
+    let server = ServerProcess::on_disk(&data, "--cores 1");
+    let values = Value::Array(vec![Value::Array(vec![bulk("v"); keys.len()])]);
+    let growth = burst(&server, &["MULTI", &format!("MGET {}", keys.join(" ")), "EXEC"], &values);
+    assert!(growth < 130, "{growth} MiB");
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.

@@ -440,7 +440,7 @@ impl Execution {
     /// Serves the requests of the task. All missing records are requested together.
     fn serve(&mut self, view: &mut View) -> Result<()> {
         let mut wanted = Self::serve_query(view, &mut self.task.exchange())?;
-        let mut waiting = Vec::new();
+        let (mut waiting, wanted_count) = (Vec::new(), wanted.len());
         let mut loading_bytes = 0;
         while let Some(mut read) = wanted.pop() {
             let is_local = view.range().contains(read.token);
@@ -475,6 +475,8 @@ impl Execution {
         let result = match (wanted.is_empty(), waiting.is_empty()) {
             (true, true) => Ok(()),
             (false, true) => Err(view.store().pause()),
+            // The pause releases the records that have been copied.
+            (_, false) if wanted.len() + waiting.len() < wanted_count => Err(view.store().pause()),
             (_, false) => Err(Error::Busy),
         };
         wanted.append(&mut waiting);

@@ -357,6 +357,12 @@ impl Execution {
         Ok(())
     }
 
+    fn prefetch(wanted: &VecDeque<Read>, shards: &Shards) {
+        let next = wanted.iter().take(PREFETCH_COUNT);
+        let tokens = next.filter(|it| it.usage != Usage::Overwrite).map(|it| it.token);
+        shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
+    }
+
     fn copy_records(
         &mut self,
         core: usize,
@@ -364,13 +370,11 @@ impl Execution {
         shards: &mut Shards,
     ) -> Result<(), Failure> {
         let on_shortage = if self.has_run() { OnShortage::Wait } else { OnShortage::Skip };
-        let mut waiting_count = 0;
-        let mut loading_bytes = 0;
-        for index in 0..wanted.len() {
+        let (mut waiting_count, mut loading_bytes) = (0, 0);
+        let wanted_count = wanted.len();
+        for index in 0..wanted_count {
             if index % PREFETCH_COUNT == 0 {
-                let next = wanted.iter().take(PREFETCH_COUNT);
-                let tokens = next.filter(|it| it.usage != Usage::Overwrite).map(|it| it.token);
-                shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
+                Self::prefetch(wanted, shards);
             }
             // A task copies the rest, because only a task may wait for memory.
             self.defers_copies |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
@@ -419,8 +423,13 @@ impl Execution {
                 break;
             }
         }
+        // The next step starts with the records that are being loaded.
+        wanted.rotate_right(waiting_count);
         if self.defers_copies {
             wanted.clear();
+        } else if waiting_count > 0 && wanted.len() < wanted_count {
+            // The pause releases the records that have been copied.
+            shards.store(wanted[0].token).pause();
         }
         if wanted.is_empty() { Ok(()) } else { Err(Error::Busy.into()) }
     }
