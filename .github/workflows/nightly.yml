@@ -68,9 +68,13 @@ jobs:
             tier: none
             run: |
               cargo test --package gridkv-benches --benches
+              cargo test --package gridkv-benches --bench stores -- --dir "$PWD/target/stores" --load --keys 1000 --duration 200ms --pairs 1
               bench/features.sh
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the previous release.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
           tier: ${{ matrix.tier }}

@@ -116,6 +116,22 @@ impl AntiEntropy {
         false
     }
 
+    /// Starts the comparisons that [`AntiEntropy::ensure_merged`] has scheduled for the token's slot
+    /// without their delay, because a command is waiting for them.
+    pub fn expedite_merge(&mut self, now: Instant, token: Token) {
+        let index = self.sections.partition_point(|section| section.range.last < token);
+        let peers = self.sections.get_mut(index).into_iter().flat_map(|it| &mut it.peers);
+        let mut has_changed = false;
+        for peer in peers.filter(|it| it.failed_count == 0) {
+            if peer.due_at > now && peer.due_at <= now + LEADER_SYNC_DELAY {
+                (peer.due_at, has_changed) = (now, true);
+            }
+        }
+        if has_changed {
+            self.schedule();
+        }
+    }
+
     /// Requires each section to be compared with each peer in a pass that starts at or after
     /// `since`.
     pub(super) fn require_since(&mut self, now: Instant, since: Instant) {

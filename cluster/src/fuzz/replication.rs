@@ -30,6 +30,7 @@ const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
     quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
+    quorum_timeout: Duration::from_secs(4),
     has_read_leases: true,
     op_count_max: 32,
     op_bytes_max: 4 << 10,

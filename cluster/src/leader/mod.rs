@@ -38,6 +38,8 @@
 //! - **P2.** A replica rejects a plain write below the key's version in its open batch.
 //! - **P3.** A deletion that finds nothing on any replica leaves no tombstone. Instead, each replica rejects
 //!   the slot's plain writes that are older than it by more than the allowed drift.
+//! - **P4.** A leader puts off plain writes while it repeats a command that one has invalidated. Their
+//!   coordinator then queues an empty group behind that command, instead of replacing the leader.
 //! - **R1.** A leader answers reads after a quorum has confirmed its term, or under a lease.
 //! - **R2.** Plain writes that were read but not replaced are *witnesses*. They are part of the
 //!   batch, or are stored by the quorum that confirms the term.
@@ -57,6 +59,8 @@
 //! - **F5.** Time in a queue is not silence. A group, round, transfer or wait for the store makes
 //!   progress whenever the node or store that it waits for serves an earlier request of the same core,
 //!   or a [slow link](crate::quorum::SlowStream) with that node delivers bytes.
+//! - **F6.** A core looks for a leader, and asks for an outcome, until the quorum timeout. Once it would
+//!   have failed without that, it sends no command whose client has left.
 //!
 //! # Large batches
 //!

@@ -20,7 +20,7 @@ pub struct OpId(pub u64);
 /// Identifies a source of operations, such as a connection. Its operations on one key take effect
 /// in the order in which they started, even if they are pipelined. A read may see a later write,
 /// unless the driver delays that write.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub u64);
 
 /// The consistency level: how many replicas an operation waits for.
@@ -333,6 +333,12 @@ impl Targets {
         Some(self.last_refusal().map_or(too_few, OpError::Refused))
     }
 
+    /// Returns true if the quorum depends on replicas to which the request has yet to be sent.
+    pub(super) fn is_stranded(&self, quorum: JointQuorum) -> bool {
+        self.quorum_error(quorum).is_some_and(|it| !it.is_lack_of_space())
+            && self.has_quorum(quorum, |it| !matches!(it, Status::Refused(_) | Status::Lost))
+    }
+
     pub(super) fn timeout_error(&self, quorum: JointQuorum) -> OpError {
         match (self.last_refusal(), self.shortfall(quorum, |it| it == Status::Acked)) {
             (Some(reason), _) => OpError::Refused(reason),
@@ -405,9 +411,20 @@ pub(super) struct OpMeta {
 
     pub(super) client: ClientId,
     pub(super) level: Level,
+    /// Its start, plus the time that it has spent in the queue of a leader.
+    pub(super) started_at: Instant,
     pub(super) deadline: Instant,
+    /// True if it waits for replicas that are unreachable.
+    pub(super) is_patient: bool,
     /// The memory charge for the key, and for the value that is written or was read.
     pub(super) charge: Option<Charge>,
+}
+
+impl OpMeta {
+    /// Returns the status of a replica whose reply will not arrive.
+    pub(super) const fn status_after_loss(&self) -> Status {
+        if self.is_patient { Status::Unsent } else { Status::Lost }
+    }
 }
 
 /// Orders the replicas' records for a key. The newer version wins, and for equal versions, the
@@ -428,7 +445,15 @@ pub(super) mod tests {
 
     pub(in crate::quorum) fn op_meta(level: Level) -> OpMeta {
         let client = ClientId::default();
-        OpMeta { token: Token::MIN, client, level, deadline: Instant::ZERO, charge: None }
+        OpMeta {
+            token: Token::MIN,
+            client,
+            level,
+            started_at: Instant::ZERO,
+            deadline: Instant::ZERO,
+            is_patient: false,
+            charge: None,
+        }
     }
 
     pub(in crate::quorum) fn stable_set(nodes: &[u16], epoch: u64) -> ReplicaSet {

@@ -52,6 +52,11 @@ impl Pipelines {
         self.0[&(meta.token, meta.client)].clone()
     }
 
+    /// Returns the client's first undecided write of the key.
+    pub(super) fn first(&self, meta: &OpMeta) -> Option<OpId> {
+        self.0.get(&(meta.token, meta.client)).map(|it| it[0])
+    }
+
     pub(super) fn count(&self) -> usize {
         self.0.len()
     }

@@ -207,6 +207,9 @@ impl QuorumRead {
             let Some(error) = self.targets.quorum_error(self.quorum) else {
                 return ReadProgress::Pending;
             };
+            if self.meta.is_patient && self.targets.is_stranded(self.quorum) {
+                return ReadProgress::Pending;
+            }
             self.is_decided = true;
             return ReadProgress::Failed(error);
         }

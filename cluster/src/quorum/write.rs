@@ -18,6 +18,12 @@
 //! dynamic quorum-acknowledged broadcasts", 1997), with the first attempt serving as the query
 //! phase.
 //!
+//! # Interruptions
+//!
+//! A write that has lost its quorum with the connections may have been stored, read and replaced for
+//! many seconds. It is sent again, but never with a higher version, with which it would take effect a
+//! second time. If it meets a newer record that is not known to be concurrent, its outcome is unknown.
+//!
 //! # Invariants
 //!
 //! - The outcome is final. Later replies only show which replicas hold the write.
@@ -72,6 +78,12 @@ pub(super) struct QuorumWrite {
     leaderships: SmallVec<[(NodeId, Leadership); 3]>,
     pub(super) has_leader_timer: bool,
     pub(super) has_requested_leader: bool,
+    /// The replicas that have put off this attempt, as bits for their positions among the targets.
+    deferring: u32,
+    /// Since when it has waited in the queue of a leader that has put it off.
+    pub(super) queued_at: Option<crate::Instant>,
+    /// Set after an interruption: no write that ended before this one began has a later time.
+    concurrent_after: Option<crate::WallTime>,
     is_decided: bool,
 }
 
@@ -99,6 +111,9 @@ impl QuorumWrite {
             leaderships: SmallVec::new(),
             has_leader_timer: false,
             has_requested_leader: false,
+            deferring: 0,
+            queued_at: None,
+            concurrent_after: None,
             is_decided: false,
         }
     }
@@ -116,8 +131,47 @@ impl QuorumWrite {
         self.evaluate()
     }
 
+    /// Handles a replica that will not reply. A patient write may be sent to it again.
+    pub(super) fn on_lost(&mut self, node: NodeId) -> WriteProgress {
+        self.may_be_stored |= self.meta.is_patient;
+        self.on_reply(node, self.meta.status_after_loss(), false)
+    }
+
+    /// Records that the write has lost its quorum with the connections.
+    pub(super) fn on_interrupted(&mut self, drift_max: std::time::Duration) {
+        // Another clock may lead this one by the drift, and a version may lead that clock by as much.
+        self.concurrent_after = Some(self.version.timestamp.wall() + drift_max * 2);
+    }
+
+    pub(super) const fn was_interrupted(&self) -> bool {
+        self.concurrent_after.is_some()
+    }
+
+    /// Records that a replica takes no plain writes for now.
+    pub(super) fn on_deferred(&mut self, from: NodeId) {
+        self.deferring |= self.bit_of(from);
+    }
+
+    /// Returns true if the slot's leader has put off this attempt, and has yet to store it.
+    pub(super) fn is_deferred_by_leader(&self) -> bool {
+        self.deferring != 0
+            && !self.leaderships.is_empty()
+            && self.presumed_leader().is_some_and(|(node, status)| {
+                matches!(status, Status::Sent | Status::RetryPending(_))
+                    && self.deferring & self.bit_of(node) != 0
+            })
+    }
+
+    fn bit_of(&self, node: NodeId) -> u32 {
+        self.targets.nodes.iter().position(|it| it.0 == node).map_or(0, |index| 1 << index)
+    }
+
     /// Handles a replica that has discarded this attempt for a record of version `newer`.
     pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
+        let is_later = |time| newer.node == self.version.node || newer.timestamp.wall() > time;
+        if self.concurrent_after.is_some_and(is_later) && !newer.is_from_leader() {
+            return self.on_reply(from, Status::Acked, false);
+        }
         let is_concurrent =
             self.record_first_reply(from, newer) <= self.version && !newer.is_from_leader();
         self.on_reply(from, if is_concurrent { Status::Acked } else { Status::Superseded }, false)
@@ -142,7 +196,15 @@ impl QuorumWrite {
     }
 
     /// Decides the write if the replies so far allow it.
+    #[inline]
     pub(super) fn evaluate(&mut self) -> WriteProgress {
+        match self.count_replies() {
+            WriteProgress::Preempted if self.was_interrupted() => self.fail(OpError::Contended),
+            progress => progress,
+        }
+    }
+
+    fn count_replies(&mut self) -> WriteProgress {
         if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;
         }
@@ -164,6 +226,9 @@ impl QuorumWrite {
         };
         if self.targets.has_quorum(self.quorum, |it| it.may_ack() || it.is_conflict()) {
             return WriteProgress::Preempted;
+        }
+        if self.meta.is_patient && self.targets.is_stranded(self.quorum) {
+            return WriteProgress::Pending;
         }
         let is_stored_nowhere = !self.may_be_stored
             && self.targets.count(|it| matches!(it, Status::Acked | Status::Lost)) == 0;
@@ -286,7 +351,7 @@ impl QuorumWrite {
         self.retry_count = 0;
         self.first_replies.clear();
         self.leaderships.clear();
-        self.has_leader_timer = false;
+        (self.has_leader_timer, self.deferring) = (false, 0);
     }
 
     /// Discards the acknowledgement of a replica that has lost its store.
@@ -319,7 +384,7 @@ impl QuorumWrite {
         assert!(!self.is_decided, "a decided write is not retried");
         self.may_be_stored |= self.targets.may_be_applied();
         self.leaderships.clear();
-        self.has_leader_timer = false;
+        (self.has_leader_timer, self.deferring) = (false, 0);
         self.attempt = self.attempt.wrapping_add(1);
         // Capped at half the range, so that wrapped attempt numbers stay unambiguous.
         self.retry_count = (self.retry_count + 1).min(u8::MAX / 2);

@@ -13,7 +13,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 21] = [
+const DYNAMIC_OPTIONS: [&str; 22] = [
     "cache",
     "client_timeout",
     "cluster_secret",
@@ -30,6 +30,7 @@ const DYNAMIC_OPTIONS: [&str; 21] = [
     "protected_mode",
     "request_memory",
     "request_timeout",
+    "quorum_timeout",
     "script_timeout",
     "slowlog_len",
     "slowlog_threshold",
@@ -188,7 +189,7 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
     }
     if let Some(replication) = &mut state.core.replication {
         replication.set_trace_sample(settings.cluster.trace_sample);
-        replication.set_request_timeout(settings.cluster.request_timeout);
+        replication.set_timeouts(settings.cluster.request_timeout, settings.cluster.quorum_timeout);
     }
     state.core.budget().limits().set(settings.request_limits_on(state.node.layout.core_count));
     state.recorder.stalls.spike_min.set(settings.latency_threshold);

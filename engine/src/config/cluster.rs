@@ -71,6 +71,8 @@ pub struct ClusterConfig {
     pub virtual_nodes: u16,
     /// Maximum time that an operation waits for replicas.
     pub request_timeout: Duration,
+    /// How long a request waits for a majority. Zero fails it as soon as there is none.
+    pub quorum_timeout: Duration,
     /// Maximum time by which another node's clock may be ahead of this node's.
     pub clock_drift_max: Duration,
     /// Lets the leader of a slot serve linearizable reads locally under a lease.
@@ -148,6 +150,7 @@ impl ClusterConfig {
             virtual_nodes: 0,
             request_timeout: Duration::ZERO,
             clock_drift_max: Duration::ZERO,
+            quorum_timeout: Duration::ZERO,
             has_read_leases: false,
             shared_load_min: Some(256),
             sync_log_bytes: 0,

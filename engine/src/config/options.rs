@@ -18,8 +18,8 @@ use super::syntax::{
 };
 use super::text::{
     BOOLEAN, CERTIFICATE_POLICIES, CORE_COUNT, CPUS, DIRECTORY, DURABILITY, ENDPOINT, EVENTS,
-    EVICTION, IDLE, LOG_FORMATS, PATH, PERMISSIONS, PLACEMENTS, POSITIVE_TIME, RUNTIMES,
-    SECURITY_MODES, SEGMENT, SYNC_METHODS, TEXT, TIME, USER_MAPPINGS,
+    EVICTION, IDLE, LOG_FORMATS, PATH, PERMISSIONS, PLACEMENTS, POSITIVE_TIME, QUORUM_TIMEOUT,
+    RUNTIMES, SECURITY_MODES, SEGMENT, SYNC_METHODS, TEXT, TIME, USER_MAPPINGS,
 };
 
 /// The description of one option, for help texts and listings.
@@ -257,7 +257,10 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "this node's positions on the token ring, which is its weight; 1 on all nodes gives each \
          one equal range";
     Cluster "request_timeout": "TIME" = "1s", cluster.request_timeout: POSITIVE_TIME,
-        "how long a request may wait for replicas without a sign of progress";
+        "how long replicas may show no sign of progress before an attempt fails";
+    Cluster "quorum_timeout": "TIME" = "20s", cluster.quorum_timeout: QUORUM_TIMEOUT,
+        "how long a request waits for a majority of its replicas, at most 5min; with 0s, it fails \
+         with its first attempt";
     Cluster "max_clock_drift": "TIME" = "500ms", cluster.clock_drift_max: POSITIVE_TIME,
         "how far ahead another node's clock may be";
     Cluster "read_leases": "true|false" = "false", cluster.has_read_leases: BOOLEAN,

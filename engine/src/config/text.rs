@@ -26,6 +26,7 @@ pub(super) const PERMISSIONS: Custom<u32> = Custom(permissions, |mode| format!("
 pub(super) const ENDPOINT: Custom<Endpoint> = parsed(endpoint);
 pub(super) const TIME: Custom<Duration> = Custom(duration, |time| format_duration(*time));
 pub(super) const POSITIVE_TIME: Custom<Duration> = Custom(positive_duration, TIME.1);
+pub(super) const QUORUM_TIMEOUT: Custom<Duration> = Custom(quorum_timeout, TIME.1);
 pub(super) const SEGMENT: Custom<u32> = Custom(segment, |bytes| format_size((*bytes).into()));
 pub(super) const EVENTS: Custom<EventFlags> = parsed(|text| text.parse().or_else(invalid));
 pub(super) const EVICTION: Custom<Eviction> =
@@ -130,6 +131,13 @@ fn positive_duration(text: &str) -> ParseResult<Duration> {
     match duration(text)? {
         Duration::ZERO => invalid("expected a duration above zero"),
         time => Ok(time),
+    }
+}
+
+fn quorum_timeout(text: &str) -> ParseResult<Duration> {
+    match duration(text)? {
+        time if time <= gridkv_cluster::quorum::Config::QUORUM_TIMEOUT_MAX => Ok(time),
+        _ => invalid("expected at most 5min"),
     }
 }
 

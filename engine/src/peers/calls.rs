@@ -399,15 +399,18 @@ pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo) {
 }
 
 /// Calls `nodes` concurrently. `on_reply` gets each reply, and returns true once it has enough.
-/// Suspected nodes are called only if the others do not suffice. Nodes that time out are skipped.
+/// Suspected and unreachable nodes are called only if the others do not suffice. Nodes that time out are skipped.
 pub(super) async fn gather(
     handle: &Handle,
     nodes: Vec<NodeId>,
     call: &Call,
     mut on_reply: impl FnMut(NodeId, CallReply) -> bool,
 ) -> Result<(), Error> {
-    let suspected = handle.caller().cluster_state().await?.suspected;
-    let groups: (Vec<_>, Vec<_>) = nodes.into_iter().partition(|it| !suspected.contains(it));
+    let partition = move |host: &mut PeerHost| -> (Vec<_>, Vec<_>) {
+        let is_responsive = |node| host.replication().is_none_or(|it| it.is_responsive(node));
+        nodes.into_iter().partition(|node| is_responsive(*node))
+    };
+    let groups = handle.caller().on_core(CONTROL_CORE, partition).await?;
     let mut has_enough = false;
     for group in <[_; 2]>::from(groups) {
         let start = |node| (node, Box::pin(self::call(handle, node, call.clone())));

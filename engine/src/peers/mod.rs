@@ -112,6 +112,7 @@ impl PeerState {
 fn coordinator_config(options: &ClusterConfig) -> Config {
     Config {
         request_timeout: options.request_timeout,
+        quorum_timeout: options.quorum_timeout,
         quorums: options.quorums(),
         drift_max: options.clock_drift_max,
         has_read_leases: options.has_read_leases,

@@ -154,6 +154,7 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
         ClusterProblems { members: unreachable_members(&status), ..Default::default() };
     let Some(mut leaders) = status.leaders.clone() else { return Ok(problems) };
     let reports: BTreeMap<_, _> = handle.node().reports().unexpired().into_iter().collect();
+    problems.members.extend(broken_links(handle, &status).await?);
     let mut absent = Vec::new();
     for member in status.members.iter().filter(|it| it.is_in_topology()) {
         let report = reports.get(&member.id);
@@ -180,6 +181,17 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
         problems.members.extend(tombstone_backlog(handle, &absent.join(", ")).await?);
     }
     Ok(problems)
+}
+
+/// Returns one line for each member that is alive, but that a core of this node cannot reach.
+async fn broken_links(handle: &Handle, status: &Status) -> Result<Vec<String>, Error> {
+    let failing = |it: &mut CoreState| Some(it.core.replication.as_ref()?.failing_links().clone());
+    let failing = handle.caller().on_all_cores(failing).await?;
+    let members = status.members.iter().filter(|member| {
+        member.state == MemberState::Alive
+            && failing.iter().flatten().any(|it| it.contains(&NodeId(member.node)))
+    });
+    Ok(members.map(|it| format!("the link from this node to {} is down", it.id)).collect())
 }
 
 /// Describes the tombstones that cannot be collected without the `absent` members, if they are many.

@@ -204,7 +204,14 @@ impl Driver for ServerCore {
                 server.wake_if_capacity(state);
             }
             DriverEvent::Flush => server.flush(state),
-            DriverEvent::Stop => server.stop(),
+            DriverEvent::Stop => {
+                let timeout = state.settings.cluster.request_timeout;
+                // The node has left its cluster, so no majority will return.
+                if let Some(replication) = &mut state.core.replication {
+                    replication.set_timeouts(timeout, Duration::ZERO);
+                }
+                server.stop();
+            }
         }
     }
 
@@ -303,6 +310,7 @@ impl ServerCore {
         if self.state.is_replicated() {
             self.tick_catalog();
             self.demotion.tick(&mut self.server, &self.state);
+            self.server.report_departures(&self.state);
             if self.state.id == 0 {
                 self.switches.tick(&mut self.state);
             }

@@ -84,6 +84,8 @@ pub(crate) struct Server {
     sessions: Vec<Option<Box<Session>>>,
     /// The sessions that have outlived their connections. They still count as clients.
     detached: BTreeMap<ConnectionId, Box<Session>>,
+    /// The IDs of clients that have left with requests in flight, until all cores are told.
+    departed: Vec<u64>,
     session_count: usize,
     /// Connections to flush or close at the end of the iteration.
     flush_queue: Vec<ConnectionId>,
@@ -129,6 +131,7 @@ impl Server {
             batch_sizer: BatchSizer::new(Instant::now()),
             sessions: Vec::new(),
             detached: BTreeMap::new(),
+            departed: Vec::new(),
             session_count: 0,
             flush_queue: Vec::new(),
             stalled: Vec::new(),
@@ -336,7 +339,11 @@ impl Server {
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
         session.client.liveness.mark_disconnected();
+        if state.is_replicated() && (session.is_paused || !session.is_drained()) {
+            self.departed.push(session.client.id);
+        }
         session.detach();
+        session.release_withheld(state);
         session.await_return_path(state);
         session.unblock_if_closing(state);
         self.flush_detached(state, session);
@@ -390,6 +397,9 @@ impl Server {
             return self.put_back_or_close(state, session, 0);
         }
         let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
+        if has_failed && session.withhold(state, reply_position.sequence, &chunks[0]) {
+            return self.put_back_or_close(state, session, 0);
+        }
         let (request_start, reply_bytes) = session.deliver_chunks(reply_position.sequence, chunks);
         if has_failed {
             state.recorder.requests.count_failure(&request_start);
@@ -556,6 +566,7 @@ impl Server {
         let mut count = 0;
         for session in self.sessions.iter_mut().flatten().filter(|it| is_selected(&it.client)) {
             count += 1;
+            session.is_dismissed = true;
             session.begin_close();
             if !std::mem::replace(&mut session.is_in_flush_queue, true) {
                 self.flush_queue.push(session.connection);

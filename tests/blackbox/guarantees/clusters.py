@@ -100,7 +100,7 @@ def contention_causes_no_error(cluster):
 @check(storage=MIXED)
 def failover_causes_no_error(cluster):
     """While a healthy majority of a slot's replicas is connected, their clients see pauses, not errors, unless a pause
-    exceeds `--request-timeout` or the level needs more replicas.
+    exceeds `--quorum-timeout` or the level needs more replicas.
     """
     cluster.start(**PATIENT)
     tag, (leader, *survivors) = cluster.tag()

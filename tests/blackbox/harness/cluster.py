@@ -136,10 +136,14 @@ class Cluster(contextlib.ExitStack):
         lines = [line.split() for line in Path("/proc/net/dev").read_text().splitlines()]
         return sum(int(words[1]) for words in lines if words[0].startswith("port"))
 
-    @contextlib.contextmanager
     def partition(self, victim):
         """Separates one host from the others. The clients still reach all hosts."""
-        links = [(a, b) for a in self.prefixes for b in self.prefixes if (a == victim) != (b == victim)]
+        return self.cut([(victim, host) for host in self.prefixes if host != victim])
+
+    @contextlib.contextmanager
+    def cut(self, pairs):
+        """Drops the packets between these pairs of hosts, in both directions."""
+        links = [link for pair in pairs for link in (pair, pair[::-1])]
         # Packets to a wrong hardware address are dropped silently.
         for a, b in links:
             self.ip(f"neigh replace {b} lladdr 02:00:00:00:00:99 nud permanent dev eth0", a)

@@ -19,7 +19,8 @@ from .client import Client, failed
 LOCAL, MIB = "127.0.0.1", 1 << 20
 CORES = min(2, len(os.sched_getaffinity(0)))
 # The options of a node unless a test overrides them. They allow for several debug builds on a busy machine.
-TEST_OPTIONS = dict(cores=1, pinned="false", segment="1MiB", script_timeout="10s")
+# Many checks provoke errors, for which they should not wait.
+TEST_OPTIONS = dict(cores=1, pinned="false", segment="1MiB", script_timeout="10s", quorum_timeout="0s")
 # For measurements: restores the server's defaults.
 UNTUNED = dict.fromkeys(TEST_OPTIONS)
 # For checks that allow no error: a busy machine must not cause timeouts.
@@ -183,6 +184,8 @@ class Node(Server):
         if self in self.cluster.nodes and self.cluster.size > 1:
             seeds = ",".join(node.address for node in self.cluster.nodes if node is not self)
             options |= dict(node_id=self.name, cluster=self.address) | ({} if "bootstrap" in once else {"join": seeds})
+        elif not (self.options | once).get("cluster"):
+            del options["quorum_timeout"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GRIDKV_")}
         if self.clock:
             expect(library := faketime_library(), "clock skew needs libfaketime")

@@ -38,6 +38,7 @@ fn sharing_cluster(
         replica_count: node_count as u8,
         key_count: 3,
         request_timeout: Duration::from_secs(1),
+        quorum_timeout: Duration::from_secs(20),
         // Disables the retries of requests with an ID, which would hide errors.
         is_within_tolerance: false,
         ..Options::fault_free(1, node_count)
@@ -117,9 +118,14 @@ impl World {
     }
 
     fn check_counter(&mut self, node: usize) -> Result<u128, String> {
+        self.check_counter_from(node, 0)
+    }
+
+    /// The operations from `first` on must have succeeded.
+    fn check_counter_from(&mut self, node: usize, first: usize) -> Result<u128, String> {
         let read = self.begin(node, COUNTER, OpKind::Read, Level::Linearizable);
         self.run_for(Duration::from_secs(2));
-        let longest = self.longest_latency(0)?;
+        let longest = self.longest_latency(first)?;
         let count =
             self.history.operations.iter().filter(|it| it.kind == OpKind::Increment).count();
         match &self.history.operations[read].outcome {
@@ -249,6 +255,39 @@ fn faulty_node_causes_only_a_pause() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
+/// Clients use all nodes, including those that are cut off.
+#[test]
+#[ignore = "slow"]
+fn interruption_causes_only_a_pause() {
+    for seed in 0..24 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (nodes, delay) =
+            (Vec::from_iter(0..[3, 3, 5][rng.usize(..3)]), Duration::from_millis(1));
+        let backend = [Backend::Memory, Backend::File][rng.usize(..2)];
+        let mut world =
+            sharing_cluster(nodes.len(), backend, delay, rng.bool(), 8 * rng.usize(..2));
+        world.load(&nodes, delay, 50);
+        let victims = rng.choose_multiple(&nodes, [1, 2, 5][seed as usize % 3]);
+        let cuts: Vec<_> = victims.into_iter().flat_map(|it| world.isolate(&[*it])).collect();
+        let seconds = rng.usize(1..=15);
+        world.load(&nodes, Duration::from_millis(100), 10 * seconds);
+        world.heal_partition(&cuts);
+        let healed_at = world.now;
+        world.load(&nodes, Duration::from_millis(100), 30);
+        world.run_for(Duration::from_secs(2));
+        for operation in &world.history.operations {
+            // Other commands change the same key, and may have seen such a write.
+            let is_plain = (operation.kind, operation.level) == (OpKind::Write, Level::Quorum);
+            match operation.outcome {
+                OpOutcome::Found(_) | OpOutcome::Acknowledged(_) => {}
+                OpOutcome::Unknown if is_plain && operation.completed_at > Some(healed_at) => {}
+                _ => panic!("seed {seed}, {seconds} s: {operation:?}"),
+            }
+        }
+        world.check_counter_from(0, world.history.operations.len()).unwrap();
+    }
+}
+
 #[test]
 fn no_write_commits_during_a_lease() {
     for restarts_grantor in [false, true] {
@@ -371,7 +410,7 @@ fn p3_deletion_supersedes_a_write_in_flight() {
         assert!(!world.has_value(leader, Level::Linearizable));
         // The origin's own replica rejects the write, and the network keeps its other copies.
         world.process_mut(origin).stores_mut()[0].1.set_memory_limit(Some(1), Eviction::Refuse);
-        let write = world.begin(origin, COUNTER, OpKind::Write, Level::Quorum);
+        let write = world.begin(origin, COUNTER, OpKind::Write, Level::All);
         world.run_for(delay / 2);
         let mut delayed = Vec::new();
         for (conn, link) in &world.network.links {

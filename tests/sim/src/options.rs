@@ -171,6 +171,8 @@ pub struct Options {
     pub monotonic_ppm: u64,
     /// Time limit of an operation.
     pub request_timeout: Duration,
+    /// How long a request waits for a majority.
+    pub quorum_timeout: Duration,
     /// Interval between full anti-entropy rounds.
     pub repair_interval: Duration,
     /// Maximum number of slots in an anti-entropy section. Must be a power of two. With sections as
@@ -247,6 +249,7 @@ impl Options {
             drift_ppm: if is_clock_bad && rng.bool() { 1_000 } else { 0 },
             monotonic_ppm: 0,
             request_timeout: Duration::from_millis(rng.u64(500..3_000)),
+            quorum_timeout: draw_quorum_timeout(seed),
             repair_interval: Duration::from_secs(repair_seconds),
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
             shared_load_min: [0, 0, 2, 8][stream(seed, "sharing").usize(..4)],
@@ -493,6 +496,15 @@ fn draw_durability(seed: u64) -> Durability {
         1 => Durability::Interval(Duration::from_millis(rng.u64(20..1_000))),
         _ => Durability::Commit,
     }
+}
+
+/// In each range of seeds, requests wait for a majority from this offset on. The lower seeds fail fast, which
+/// gives more unknown outcomes.
+pub(crate) const FIRST_PATIENT_SEED: u64 = 1 << 16;
+
+fn draw_quorum_timeout(seed: u64) -> Duration {
+    let seconds = [0, 4, 20, 20][stream(seed, "patience").usize(..4)];
+    Duration::from_secs(if seed % (1 << 32) < FIRST_PATIENT_SEED { 0 } else { seconds })
 }
 
 fn draw_mail(seed: u64) -> Mail {

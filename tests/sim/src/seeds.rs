@@ -12,7 +12,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::options::{FIRST_SHORTAGE_SEED, Options};
+use crate::options::{FIRST_PATIENT_SEED, FIRST_SHORTAGE_SEED, Options};
 use crate::report::Report;
 use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, standalone};
 
@@ -123,6 +123,16 @@ fn slot_survives_adversarial_schedules() {
     let (report, count) =
         run_all(crate::schedules::run, (0..SCHEDULE_COUNT).chain([FAST_ORIGIN_SEED]));
     crate::schedules::assert_coverage(&report, count);
+}
+
+#[test]
+#[ignore = "slow"]
+fn guarantees_hold_while_requests_wait() {
+    let (mut report, _) = run_all(run, (FIRST_PATIENT_SEED..).take(12));
+    report.merge(&run_all(crate::schedules::run, (FIRST_PATIENT_SEED..).take(100)).0);
+    for name in ["probe: a request waits for a majority", "probe: an overdue operation continues"] {
+        assert!(report.sum(name) > 0, "none of {name}:\n{report}");
+    }
 }
 
 #[test]

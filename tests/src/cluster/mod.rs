@@ -55,6 +55,12 @@ impl Spec {
         self.with("--request-timeout 10s")
     }
 
+    /// Makes requests fail instead of waiting for a majority.
+    #[must_use]
+    pub fn failing_fast(self) -> Self {
+        self.with("--quorum-timeout 0s")
+    }
+
     /// Appends whitespace-separated arguments.
     #[must_use]
     pub fn with(mut self, arguments: &str) -> Self {

@@ -105,7 +105,7 @@ fn job_exists_before_it_is_announced() {
 
 #[test]
 fn partly_applied_write_is_unknown() {
-    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--replicas 1"));
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().failing_fast().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);
     let mut client = cluster.members[0].connect();
     let (up, down): (Vec<_>, Vec<_>) =

@@ -22,6 +22,7 @@ use gridkv_tests::wait_for;
 fn node(directory: &std::path::Path, address: SocketAddr, seed: Option<SocketAddr>) -> Builder {
     let mut builder = Engine::builder().storage("memory").cores(1).data(directory);
     builder = with(builder.change_log(1 << 20), "request_timeout", "3s");
+    builder = with(builder, "quorum_timeout", "4s");
     builder = with(with(builder, "cluster", &address.to_string()), "replicas", "2");
     if let Some(seed) = seed {
         builder = with(builder, "join", &seed.to_string());

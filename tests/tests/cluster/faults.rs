@@ -111,7 +111,7 @@ fn acknowledged_writes_outlive_all_three_nodes() {
 #[test]
 #[ignore = "slow"]
 fn minority_refuses_until_a_peer_returns() {
-    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut cluster = Cluster::start(3, &Spec::file().failing_fast());
     cluster.members[0].connect_at("all").cmd_ok("SET key value");
     cluster.kill_and_detect(&[1, 2]);
     let mut client = cluster.members[0].connect();

@@ -27,6 +27,7 @@ mod messages;
 mod once;
 mod ordering;
 mod pages;
+mod patience;
 mod pre_auth;
 mod readiness;
 mod recovery;

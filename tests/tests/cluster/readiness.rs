@@ -136,7 +136,7 @@ fn second_member_cannot_drain() {
 #[test]
 #[ignore = "slow"]
 fn database_scan_needs_only_its_slot() {
-    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
+    let mut cluster = Cluster::start(3, &Spec::memory().failing_fast().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);
     let (mut client, mut available_count) = (cluster.members[0].connect(), 0);
     for database in 1..16 {

@@ -86,7 +86,7 @@ fn rolling_kill_before_lsm_sync_loses_nothing() {
 #[test]
 #[ignore = "slow"]
 fn erased_node_counts_only_after_catching_up() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut cluster = Cluster::start(3, &Spec::memory().failing_fast());
     write_keys(&mut cluster);
     cluster.members[1].kill();
     cluster.members[2].kill_and_restart();
@@ -316,6 +316,7 @@ fn check_repair(backend: &str, damage: fn(&Path)) {
 fn check_repair_in(mut cluster: Cluster, damage: &dyn Fn(&Path)) {
     write_keys(&mut cluster);
     cluster.members[2].terminate();
+    cluster.members[2].set("--quorum-timeout", "0s");
     let mut client = cluster.members[0].connect_at("quorum");
     client.set_each(&numbered_keys(KEY_COUNT), "newer");
     cluster.members[0].terminate();

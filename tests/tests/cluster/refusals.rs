@@ -35,7 +35,7 @@ fn node_of_another_cluster_name_is_refused() {
 #[test]
 #[ignore = "slow"]
 fn flush_without_a_majority_never_happens() {
-    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut cluster = Cluster::start(3, &Spec::file().failing_fast());
     let mut client = cluster.members[0].connect_at("all");
     client.cmd_ok("SET key value");
     cluster.members[1].kill();
@@ -50,7 +50,7 @@ fn flush_without_a_majority_never_happens() {
 #[test]
 #[ignore = "slow"]
 fn writes_are_rejected_until_enough_nodes_join() {
-    let mut cluster = Cluster::new(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory().failing_fast());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
     wait_for("it forms a cluster", || !client.cmd_error("SET key value").starts_with("LOADING "));

@@ -42,7 +42,7 @@ fn sentinel_names_a_node_with_a_quorum() {
 #[test]
 #[ignore = "slow"]
 fn demoted_node_disconnects_clients_that_need_quorums() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut cluster = Cluster::start(3, &Spec::memory().failing_fast());
     cluster.wait_until_ready();
     let node = &mut cluster.members[0];
     let [mut operator, mut idle, mut blocked] = [(); 3].map(|()| node.connect());

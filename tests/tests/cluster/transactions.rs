@@ -175,7 +175,7 @@ fn leader_counts_hits_and_misses() {
 #[test]
 #[ignore = "slow"]
 fn snapshot_waits_for_open_batches() {
-    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut cluster = Cluster::start(3, &Spec::file().failing_fast());
     cluster.wait_until_ready();
     // Only one slot is written, so no other slot has a leader.
     let leader = wait_for_some("a leader", || {
@@ -196,7 +196,7 @@ fn snapshot_waits_for_open_batches() {
 #[test]
 #[ignore = "slow"]
 fn reads_at_one_need_no_leader() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut cluster = Cluster::start(3, &Spec::memory().failing_fast());
     let mut client = cluster.members[0].connect_at("one");
     client.cmd_ok("MSET {t}a 1 {t}b 2");
     wait_for("the local replica", || read_pair(&mut client) == [1, 2]);

@@ -44,6 +44,25 @@ fn cold_reads_keep_no_block_per_key() {
     assert!(growth < 130, "{growth} MiB");
 }
 
+/// The values have 240 MB.
+#[test]
+#[ignore = "slow"]
+fn script_may_read_more_than_its_budget() {
+    let (_directory, data) = temp_path("data");
+    let server = ServerProcess::on_disk(&data, "--cores 1 --cache 8MiB --request-memory 16MiB");
+    let mut client = server.connect();
+    for number in 0..2_400 {
+        client.cmd(&format!("SETRANGE {{a}}{number} 99999 v"));
+    }
+    let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).unwrap();
+    let before = peak();
+    let script = "local sum = 0 for i = 0, 4799 do \
+                  sum = sum + redis.call('strlen', KEYS[1] .. i % 2400) end return sum";
+    assert_eq!(client.call(&["EVAL", script, "1", "{a}"]), Value::Integer(480_000_000));
+    let growth = peak().saturating_sub(before) >> 20;
+    assert!(growth < 120, "{growth} MiB");
+}
+
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.
 fn read_all(client: &mut Client) {
     let lengths = client.pipeline((0..2_000).map(|it| format!("STRLEN {it}")));

@@ -218,12 +218,15 @@ impl<H: Host> SlotDriver<'_, H> {
             let head = unpack(bytes);
             let is_large =
                 head.batch.parts.is_some() || head.batch.records.bytes().len() >= large_bytes;
-            (is_large && !self.has_abandoned(&head))
+            (is_large && !self.has_abandoned(&head) && !self.has_successor(&head))
                 || (head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch())
         };
-        let can_ignore = round
-            .votes
-            .is_quorum(|node| heads.iter().any(|(from, it)| *from == node && !is_unwanted(it)));
+        let rank = |bytes: &'h [u8]| (unpack(bytes).accepted, !unpack(bytes).is_open);
+        // Only the highest head of a quorum is used, so the lower ones may be of any kind.
+        let wanted = heads.iter().filter(|(_, it)| !is_unwanted(it)).map(|(_, it)| rank(it)).max();
+        let can_ignore = round.votes.is_quorum(|node| {
+            heads.iter().any(|(from, it)| *from == node && Some(rank(it)) <= wanted)
+        });
         if !can_ignore
             && round.votes.expects_votes(self.view)
             && self.now.at < round.started.at + UNWANTED_BATCH_DELAY
@@ -231,7 +234,16 @@ impl<H: Host> SlotDriver<'_, H> {
             return None;
         }
         let counted = heads.iter().filter(|(_, it)| !can_ignore || !is_unwanted(it));
-        counted.max_by_key(|(_, it)| (unpack(it).accepted, !unpack(it).is_open))
+        counted.max_by_key(|(_, it)| rank(it))
+    }
+
+    /// Returns true if another promise has a batch that follows that of `head`, which is thus committed.
+    fn has_successor(&self, head: &HeadState<'_>) -> bool {
+        let Some(InFlight { phase: Phase::Prepare(heads), .. }) = &self.work.round else {
+            return false;
+        };
+        let mut others = heads.iter().filter_map(|(_, it)| HeadState::unpack(&mut &it[..]));
+        others.any(|it| it.batch.follows(head.batch.id))
     }
 
     /// Returns true if only this process has proposed the open batch of `head`, and has not committed it.
@@ -246,7 +258,7 @@ impl<H: Host> SlotDriver<'_, H> {
         self.on_head_transfer(packed.len(), batch.parts);
         let ballot = Ballot::opening(self.leader().term);
         let is_abandoned = self.has_abandoned(&head);
-        let is_adopted = is_open && !is_abandoned;
+        let is_adopted = is_open && !is_abandoned && !self.has_successor(&head);
         probe!(is_abandoned, "a batch is abandoned");
         probe!(is_adopted && batch.has_records(), "a batch is adopted");
         probe!(is_adopted && batch.parts.is_some(), "a large batch is adopted");

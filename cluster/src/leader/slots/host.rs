@@ -192,6 +192,11 @@ pub trait Host: Store {
         is_reserved: &mut bool,
     ) -> Option<Self::Request>;
 
+    /// Returns true if the client of a request no longer waits for it.
+    fn is_abandoned(&self, _request: &Self::Request) -> bool {
+        false
+    }
+
     /// Completes a request without a result.
     fn fail(&mut self, request: Self::Request, failure: Failure);
 
@@ -233,6 +238,11 @@ pub trait Request {
 
     /// Returns false if it only reads.
     fn may_write(&self) -> bool;
+
+    /// Returns true if it is known to only delete, or to work off a backlog.
+    fn is_consumer(&self) -> bool {
+        false
+    }
 
     /// Returns the size of its arguments, in bytes.
     fn memory_bytes(&self) -> usize;

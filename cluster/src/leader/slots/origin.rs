@@ -10,7 +10,7 @@ use crate::leader::{
     CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route, SlotList,
 };
 use crate::model::archive::{List, pack_all};
-use crate::quorum::{OpError, OpId};
+use crate::quorum::{Level, OpError, OpId};
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
 
@@ -22,6 +22,8 @@ const ROUND_TRIP_COUNT: u32 = 5;
 /// The time allowed for replicating one byte, beyond the leader timeout.
 pub(super) const NANOS_PER_BYTE: u64 = 30;
 const BACKOFF_MILLIS_MAX: u64 = 20;
+/// Lengthens the backoff after the request timeout, when many slots may be retrying for seconds.
+const STALL_BACKOFF_FACTOR: u32 = 10;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
 /// Reports of progress extend the timeout of a request until this many have ended in a refusal. An election
@@ -45,17 +47,75 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Returns the time at which the first request, or else the sync, times out.
     fn deadline(&self) -> Option<Instant> {
+        let (config, origin, silent_since) =
+            (self.node.config, &self.work.origin, self.silent_since()?);
+        // Attempts that report progress and then fail must not restart the quorum timeout.
+        let arrived_at =
+            origin.requests.front().map(Request::arrived_at).or(origin.sync_requested_at)?;
+        let since = origin.stalled_since.map_or(silent_since, |at| at.max(arrived_at));
+        let patient_until = self.is_patient().then(|| since + config.quorum_timeout);
+        patient_until.max(Some(silent_since + config.request_timeout))
+    }
+
+    /// Returns true if clients are waiting, and a majority is all that they lack (F6).
+    fn is_patient(&self) -> bool {
+        let origin = &self.work.origin;
+        !self.node.config.quorum_timeout.is_zero()
+            && origin.requests.len() + origin.plain_writes.len() > 0
+            && origin.futile_count < FUTILE_COUNT_MAX
+            && !origin.error.is_some_and(OpError::is_lack_of_space)
+    }
+
+    /// Returns true if the requests should outlast an error that no replica could avoid.
+    fn awaits_majority(&self, error: OpError) -> bool {
+        let reachable =
+            || self.node.coordinator.check_reachable(self.slot.first(), Level::Linearizable);
+        self.is_patient()
+            && !error.is_lack_of_space()
+            && (matches!(error, OpError::TooFew { .. }) || reachable().is_err())
+    }
+
+    /// Fails the stalled requests whose clients have left, unless they may have run (F6).
+    #[cold]
+    fn drop_abandoned(&mut self) {
+        let Origin { requests, group, stalled_at, error, .. } = &mut self.work.origin;
+        let sent_count = group.map_or(0, |it| it.count);
+        let is_stalled = |it: &H::Request| Some(it.arrived_at()) <= *stalled_at;
+        if requests.range(sent_count..).any(|it| is_stalled(it) && self.host.is_abandoned(it)) {
+            probe!(true, "an abandoned request is dropped");
+            for request in requests.split_off(sent_count) {
+                if self.host.is_abandoned(&request) {
+                    let why = error.filter(|it| matches!(it, OpError::TooFew { .. }));
+                    self.host.fail(request, Failure::NotApplied(why.unwrap_or(OpError::NoLeader)));
+                } else {
+                    requests.push_back(request);
+                }
+            }
+        }
+        if !requests.front().is_some_and(is_stalled) {
+            *stalled_at = None;
+        }
+        if self.work.origin.is_idle() {
+            self.reset_route();
+        }
+    }
+
+    /// Returns the time from which the timeout of the first request, or else of the sync, counts.
+    fn silent_since(&self) -> Option<Instant> {
         let origin = &self.work.origin;
         let since = origin.requests.front().map(Request::arrived_at).or(origin.sync_requested_at)?;
         let bytes = origin.requests.front().map_or(0, Request::memory_bytes);
         let transfer = Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
-        Some(since.max(origin.progress_at) + self.node.config.request_timeout + transfer)
+        Some(since.max(origin.progress_at) + transfer)
     }
 
     /// Sends the next group, unless a response is awaited.
     pub(super) fn advance_origin(&mut self) {
         loop {
-            let origin = &mut self.work.origin;
+            if self.work.origin.stalled_at.is_some() && self.work.origin.retry_at <= self.now.at {
+                self.drop_abandoned();
+            }
+            let origin = &self.work.origin;
             if origin.is_idle()
                 || origin.group.is_some_and(|it| it.target.is_some())
                 || origin.retry_at > self.now.at
@@ -71,16 +131,18 @@ impl<H: Host> SlotDriver<'_, H> {
             match origin.route.next(self.view, self.replicas.current(), hint) {
                 _ if self.view.local.is_none() => self.fail_first(OpError::NoCluster),
                 Next::Ask(node) => self.send_group(node),
-                Next::Fail(error) if origin.group.is_none() => {
+                Next::Fail(error) if origin.group.is_none() && !self.awaits_majority(error) => {
                     // Unless the first command is at fault, the others would fail in the same way.
                     let count =
                         if error.is_lack_of_space() { 1 } else { origin.requests.len().max(1) };
                     (0..count).for_each(|_| self.fail_first(error));
                 }
                 Next::Fail(_) | Next::BackOff => {
+                    let origin = &mut self.work.origin;
+                    let factor = if origin.stalled_at.is_some() { STALL_BACKOFF_FACTOR } else { 1 };
                     origin.route.restart();
                     origin.retry_at = self.now.at
-                        + Duration::from_millis(self.slots.rng.u64(1..BACKOFF_MILLIS_MAX));
+                        + Duration::from_millis(self.slots.rng.u64(1..BACKOFF_MILLIS_MAX)) * factor;
                 }
             }
         }
@@ -129,7 +191,7 @@ impl<H: Host> SlotDriver<'_, H> {
         commands: &'g [u8],
         slots: &'g [u8],
     ) -> Group<'g> {
-        let Origin { group, route, .. } = &self.work.origin;
+        let Origin { group, route, requests, .. } = &self.work.origin;
         let sent = group.expect("a group is in flight");
         if sent.target != Some(self.local) {
             let current = self.replicas.current();
@@ -141,7 +203,10 @@ impl<H: Host> SlotDriver<'_, H> {
             deadline: sent.deadline,
             clock: self.node.coordinator.clock_mut().latest(),
             needs_receipt: sent.is_sync || sent.is_in_doubt,
-            needs_space: route.needs_space() && !sent.is_in_doubt,
+            // Another full replica may still have its reserve for consumers.
+            needs_space: route.needs_space()
+                && !sent.is_in_doubt
+                && !requests.front().is_some_and(|it| it.is_consumer() || !it.may_write()),
             excluded: List::new(excluded),
             commands: List::new(commands),
             slots: SlotList(slots),
@@ -241,7 +306,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let origin = &mut self.work.origin;
         repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
         if origin.requests.len() < queued_count {
-            origin.progress_at = self.now.at;
+            (origin.progress_at, origin.stalled_since) = (self.now.at, None);
         }
         match origin.error {
             // The batch that a majority had no space for is now known not to have committed.
@@ -308,7 +373,8 @@ impl<H: Host> SlotDriver<'_, H> {
         probe!(has_become_doubtful, "a group is in doubt");
         let expired_in_transit = !group.is_in_doubt
             && group.deadline < self.now.wall
-            && self.node.coordinator.is_link_slow(self.now.at, from);
+            && (!self.node.config.quorum_timeout.is_zero()
+                || self.node.coordinator.is_link_slow(self.now.at, from));
         let has_commands = !group.is_in_doubt && group.count > 0;
         origin.group.take_if(|it| !it.is_in_doubt);
         self.node.coordinator.stats_mut().retries += 1;
@@ -319,7 +385,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.finish_first(Failure::TooLarge(bytes));
                 self.reset_route();
             }
-            // The group was sent before its link was known to be slow. The next one has more time.
+            // The next group has more time if the link is slow, or if later requests are waiting.
             Decline::Expired if expired_in_transit => {
                 self.state.hint = Hint::new(self.now.at, from);
             }
@@ -398,6 +464,13 @@ impl<H: Host> SlotDriver<'_, H> {
                 return self.split(None);
             }
             self.fail_first(self.work.origin.error.unwrap_or(OpError::NoLeader));
+        }
+        let timeout = self.node.config.request_timeout;
+        if !self.is_shared
+            && let Some(since) = self.silent_since().filter(|at| *at + timeout <= self.now.at)
+        {
+            self.work.origin.stalled_since.get_or_insert(since);
+            self.work.origin.stalled_at = Some(self.now.at);
         }
     }
 

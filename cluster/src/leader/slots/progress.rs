@@ -130,7 +130,7 @@ impl<H: Host> SlotDriver<'_, H> {
             if self.now.at < self.work.groups[index].reported_at + interval {
                 continue;
             }
-            let deadline = self.now.wall + patience + self.node.config.request_timeout;
+            let deadline = self.now.wall + patience + self.node.config.patience();
             let patience_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
             let report = Message::Extended { deadline: self.extend(index, deadline), patience_ms };
             let group = &mut self.work.groups[index];

@@ -376,7 +376,7 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         // The timeout of the group starts only with its message.
         let deadline = self.now.wall
-            + self.node.config.request_timeout
+            + self.node.config.patience()
             + self.node.coordinator.transit_time(self.now.at, to);
         self.on_working(to, id, deadline, Duration::ZERO);
         if is_complete {

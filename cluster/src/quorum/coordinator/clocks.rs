@@ -142,7 +142,7 @@ impl Coordinator {
     ) {
         // The local replica may change in the meantime.
         let op = if matches!(op, OpKind::Verify { .. }) { OpKind::Read } else { op };
-        if self.clock_check.quiet_until.is_some_and(|deadline| deadline >= meta.deadline) {
+        if !meta.is_patient && self.clock_check.quiet_until >= Some(meta.deadline) {
             return self.complete(id, Outcome::NotApplied(OpError::ClocksUnheard));
         }
         self.ops.insert(id, OpState::Queued(meta, key.to_vec(), op));

@@ -185,13 +185,4 @@ impl Coordinator {
     pub fn transit_time(&self, now: Instant, node: NodeId) -> Duration {
         if self.is_link_slow(now, node) { TRANSIT_MAX } else { Duration::ZERO }
     }
-
-    /// Restarts the timeout of an operation from the last move of a slow link to one of its replicas.
-    /// Returns false if it has expired nevertheless.
-    pub(super) fn extend_deadline(&mut self, now: Instant, id: OpId) -> bool {
-        let Some(op) = self.ops.get_mut(id) else { return false };
-        let moved_at = op.peers().filter_map(|node| self.flow.moved_at(node, id)).max();
-        let deadline = moved_at.map(|at| at + self.config.request_timeout).filter(|at| *at > now);
-        deadline.map(|at| op.set_deadline(at)).is_some()
-    }
 }

@@ -37,11 +37,6 @@ impl Coordinator {
         self.skew.base_round_trip()
     }
 
-    /// Sets the timeout of later operations. None of them expires before the earlier ones.
-    pub const fn set_request_timeout(&mut self, timeout: Duration) {
-        self.config.request_timeout = timeout;
-    }
-
     /// Returns true if the last reply from `node` was so slow that it would time out as a leader,
     /// and was not merely queued on its link.
     pub fn is_slow(&self, now: Instant, node: NodeId) -> bool {
@@ -58,6 +53,7 @@ impl Coordinator {
 
     /// Returns an ID that no other operation of this core has.
     pub fn allocate_id(&mut self) -> OpId {
+        self.skip_completed_ops();
         self.ops.skip()
     }
 
@@ -70,6 +66,17 @@ impl Coordinator {
         let view = self.member_view().ok_or(OpError::NoCluster)?;
         let set = view.placement.replica_set(token);
         check_quorum(view, set, JointQuorum::for_write(level, set, self.policy()))
+    }
+
+    /// Like [`Coordinator::check_reachable`], for a plain read.
+    ///
+    /// # Errors
+    ///
+    /// [`OpError::NoCluster`], [`OpError::TooFew`].
+    pub fn check_readable(&self, token: Token, level: Level) -> Result<(), OpError> {
+        let view = self.member_view().ok_or(OpError::NoCluster)?;
+        let set = view.placement.replica_set(token);
+        check_quorum(view, set, JointQuorum::for_read(level, set, self.policy()))
     }
 
     /// Creates a round among the replicas in `set`. Nothing is sent. `voters` are the replicas that
@@ -136,6 +143,7 @@ impl Coordinator {
     pub(super) fn expire_leader_timers(&mut self, now: Now) {
         while let Some(&(_, id)) = self.leader_timers.front().filter(|(at, _)| *at <= now.at) {
             self.leader_timers.pop_front();
+            self.join_leader_queue(now.at, id);
             if let Some(OpState::Write(write)) = self.ops.get(id)
                 && write.has_leader_timer
             {
@@ -147,6 +155,19 @@ impl Coordinator {
                     None => self.request_leader(id, leader),
                 }
             }
+        }
+    }
+
+    /// Has a write that its leader puts off wait behind that leader's commands (P4). The leader reports
+    /// its progress there, and is replaced only if it falls silent.
+    pub(super) fn join_leader_queue(&mut self, now: Instant, id: OpId) {
+        if let Some(OpState::Write(write)) = self.ops.get_mut(id)
+            && !write.is_blocked
+            && write.is_deferred_by_leader()
+        {
+            crate::probe!(true, "a plain write joins the queue of its leader");
+            write.queued_at.get_or_insert(now);
+            self.request_leader(id, None);
         }
     }
 
@@ -164,12 +185,17 @@ impl Coordinator {
         self.assert_drained();
         let Some(OpState::Write(write)) = self.ops.get_mut(op) else { return };
         write.has_requested_leader = false;
+        let queued_at = write.queued_at.take().unwrap_or(now.at);
         if let Err(error) = result {
             let progress = write.fail(error);
             self.on_write_progress(now, op, progress);
         } else {
             // The versions stay the same, so the reads in between keep their replies.
             for id in self.pipelines.ops(&write.meta) {
+                if let Some(meta) = self.ops.get_mut(id).and_then(OpState::meta_mut) {
+                    let queued_for = now.at.saturating_since(queued_at.max(meta.started_at));
+                    meta.started_at = meta.started_at + queued_for;
+                }
                 if let Some(OpState::Write(write)) = self.ops.get_mut(id) {
                     write.restart();
                     self.resend(now, id);

@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - Every operation completes exactly once, no later than its deadline, which a slow link extends.
+//! - Every operation completes exactly once, no later than the time that `deadlines` allows.
 //! - Reads and writes of a key do not wait for each other: they are sent in order, and `pipelines`
 //!   preserves that order when a write is retried.
 //! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
@@ -22,6 +22,7 @@
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod clocks;
+mod deadlines;
 mod flow;
 mod hedging;
 mod hinted_handoff;
@@ -74,8 +75,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Settings of a coordinator.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Timeout for an operation.
+    /// How long a replica or a leader may show no sign of progress.
     pub request_timeout: Duration,
+    /// How long a request waits for a majority. With zero, it fails after the request timeout, or as soon
+    /// as too few replicas are reachable. At most [`Config::QUORUM_TIMEOUT_MAX`].
+    pub quorum_timeout: Duration,
     /// Read and write quorum sizes for [`Level::Quorum`].
     pub quorums: QuorumConfig,
     /// Maximum tolerated clock offset between nodes.
@@ -90,6 +94,16 @@ pub struct Config {
     /// The longest value that this node sends for a plain read, normally
     /// [`REPLY_BYTES_MAX`](super::REPLY_BYTES_MAX).
     pub reply_bytes_max: usize,
+}
+
+impl Config {
+    /// Leaders would take a much later deadline for the sign of a wrong clock.
+    pub const QUORUM_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+
+    /// Returns the time after which a request without a sign of progress fails at the latest.
+    pub fn patience(&self) -> Duration {
+        self.request_timeout.max(self.quorum_timeout)
+    }
 }
 
 /// An action for the driver.
@@ -155,6 +169,7 @@ pub struct Coordinator {
     view: Option<Rc<View>>,
     clock: HybridClock,
     ops: OpTable<OpState>,
+    overdue: deadlines::Overdue,
     /// Bytes held by in-flight operations.
     account: Account,
     /// Decided reads whose remaining replicas may still reply with a stale record.
@@ -184,6 +199,7 @@ impl Coordinator {
             view: None,
             clock,
             ops: OpTable::new(first_op_id(seed)),
+            overdue: deadlines::Overdue::default(),
             account: Account::default(),
             late_reads: LateReads::default(),
             unconfirmed: UnconfirmedWrites::default(),
@@ -283,7 +299,7 @@ impl Coordinator {
     /// first.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [
-            self.ops.next_deadline(),
+            self.next_op_deadline(),
             self.unconfirmed.next_deadline(),
             self.retries.next_deadline(),
             self.catch_up.resume_at(|peer| self.is_reachable(peer)),
@@ -330,7 +346,9 @@ impl Coordinator {
             return id;
         }
         let charge = Some(self.account.charge(bytes));
-        let meta = OpMeta { token, client, level, deadline, charge };
+        let is_patient = self.is_patient(token, level, matches!(kind, OpKind::Write(_)));
+        let meta =
+            OpMeta { token, client, level, started_at: now.at, deadline, is_patient, charge };
         if self.clock_check.has_waiters() {
             self.wait_for_clocks(now, id, meta, key, kind);
         } else {
@@ -459,15 +477,7 @@ impl Coordinator {
         while let Some(id) = self.retries.pop_due(now.at) {
             self.retry(now, id);
         }
-        for id in self.ops.ids() {
-            match self.ops.get_mut(id).map(|entry| entry.deadline()) {
-                None => {}
-                // Later operations have later deadlines.
-                Some(deadline) if deadline > now.at => break,
-                Some(_) if self.extend_deadline(now.at, id) => break,
-                Some(_) => self.time_out(now, id),
-            }
-        }
+        self.expire_ops(now);
         self.expire_leader_timers(now);
         self.expire_hedge_timers(now);
         if self.flow.full_until.is_some() {
@@ -486,25 +496,6 @@ impl Coordinator {
         self.finish_event();
     }
 
-    fn time_out(&mut self, now: Now, id: OpId) {
-        match self.ops.get_mut(id) {
-            Some(OpState::Write(write)) => {
-                let progress = write.on_timeout();
-                self.on_write_progress(now, id, progress);
-            }
-            Some(OpState::Read(read)) => {
-                let progress = read.on_timeout();
-                self.on_read_progress(now, id, progress);
-            }
-            Some(OpState::Queued(..)) => {
-                self.clock_check.dequeue(id);
-                self.complete(id, Outcome::NotApplied(OpError::ClocksUnheard));
-            }
-            Some(OpState::Hint(..)) => self.complete_hint(now, id, false),
-            None => {}
-        }
-    }
-
     fn assert_drained(&self) {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
     }
@@ -512,6 +503,7 @@ impl Coordinator {
     /// Drops completed operations and checks the invariants after an event.
     fn finish_event(&mut self) {
         self.ops.trim();
+        self.skip_completed_ops();
         for timers in [&mut self.leader_timers, &mut self.hedge_timers] {
             while timers.front().is_some_and(|(_, id)| self.ops.get(*id).is_none()) {
                 timers.pop_front();

@@ -37,6 +37,20 @@ impl OpState {
         replicas.chain(if let Self::Hint(peer, _) = self { Some(*peer) } else { None })
     }
 
+    /// Returns the metadata of a client's operation.
+    pub(super) fn meta(&self) -> Option<&OpMeta> {
+        if let Self::Queued(meta, ..) = self { Some(meta) } else { Some(self.quorum_op()?.0) }
+    }
+
+    pub(super) const fn meta_mut(&mut self) -> Option<&mut OpMeta> {
+        match self {
+            Self::Queued(meta, ..) => Some(meta),
+            Self::Write(write) => Some(&mut write.meta),
+            Self::Read(read) => Some(&mut read.meta),
+            Self::Hint(..) => None,
+        }
+    }
+
     pub(super) const fn set_deadline(&mut self, at: Instant) {
         match self {
             Self::Queued(meta, ..) => meta.deadline = at,
@@ -175,7 +189,11 @@ impl<T> OpTable<T> {
 
     /// Returns all IDs in the window, including those of completed operations.
     pub fn ids(&self) -> impl Iterator<Item = OpId> + use<T> {
-        (self.first_id..self.first_id + self.window.len() as u64).map(OpId)
+        self.ids_from(OpId(0))
+    }
+
+    pub(super) fn ids_from(&self, first: OpId) -> impl Iterator<Item = OpId> + use<T> {
+        (self.first_id.max(first.0)..self.first_id + self.window.len() as u64).map(OpId)
     }
 
     /// Returns the number of values.
@@ -194,12 +212,5 @@ impl<T> OpTable<T> {
         if self.values.len() > IDLE_COUNT_MAX && self.window.is_empty() {
             *self = Self::new(self.first_id);
         }
-    }
-}
-
-impl OpTable<OpState> {
-    /// Returns the deadline of the first operation. Later operations have later deadlines.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.first().map(|(_, op)| op.deadline())
     }
 }

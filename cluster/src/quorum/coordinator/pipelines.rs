@@ -41,17 +41,20 @@ impl Coordinator {
     /// Resends the first write of a pipeline with a higher version, followed by all later
     /// operations.
     pub(super) fn retry_pipeline(&mut self, now: Now, first: OpId) {
-        let Some(OpState::Write(write)) = self.ops.get(first) else {
+        let Some(OpState::Write(write)) = self.ops.get_mut(first) else {
             unreachable!("the operation is a write")
         };
+        if write.was_interrupted() {
+            let progress = write.fail(crate::quorum::OpError::Contended);
+            return self.on_write_progress(now, first, progress);
+        }
         let ops = self.pipelines.ops(&write.meta);
         assert_eq!(ops[0], first, "a blocked write is not retried by itself");
         // Under a steady stream of leader batches, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
         // time, so that the next batch is ordered after it. The lead stays well within the drift
         // that replicas accept.
-        let remaining = write.meta.deadline.saturating_since(now.at);
-        let elapsed = self.config.request_timeout.saturating_sub(remaining);
+        let elapsed = now.at.saturating_since(write.meta.started_at);
         let lead_max = if write.was_retried() { self.config.drift_max / 4 } else { Duration::ZERO };
         let lead = elapsed.min(lead_max);
         let physical = now.timestamp().saturating_add(lead);

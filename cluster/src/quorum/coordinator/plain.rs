@@ -32,7 +32,9 @@ impl Coordinator {
             Some(local) if quorum == JointQuorum::stable(1) => Targets::single(local, set),
             _ => Targets::new(set),
         };
-        check_quorum(view, set, quorum)?;
+        if !meta.is_patient {
+            check_quorum(view, set, quorum)?;
+        }
         let OpState::Read(read) =
             self.ops.occupy(id).insert(OpState::Read(QuorumRead::new(meta, targets, quorum)))
         else {
@@ -134,6 +136,9 @@ impl Coordinator {
         }
         if let ReplyKind::Written { leadership, .. } = reply.kind {
             write.on_leadership(from, leadership);
+        }
+        if status == Status::RetryPending(Reason::Frozen) {
+            write.on_deferred(from);
         }
         let progress = match status {
             Status::Superseded => write.on_superseded(from, newer),

@@ -128,6 +128,21 @@ impl Coordinator {
         }
     }
 
+    /// Schedules a retry if an operation needs a replica whose connection was lost.
+    pub(super) fn retry_if_stranded(&mut self, now: Now, id: OpId) {
+        let is_stranded = match self.ops.get(id) {
+            Some(OpState::Write(it)) => it.meta.is_patient && it.targets.is_stranded(it.quorum),
+            Some(OpState::Read(it)) => it.meta.is_patient && it.targets.is_stranded(it.quorum),
+            _ => false,
+        };
+        if is_stranded {
+            self.retries.schedule(now.at + super::RETRY_DELAY, id);
+            if let Some(OpState::Write(write)) = self.ops.get_mut(id) {
+                write.on_interrupted(self.config.drift_max);
+            }
+        }
+    }
+
     /// Sends the in-flight operations to a node that has become reachable, because the other
     /// replicas may not reply.
     fn on_reachable(&mut self, now: Now, node: NodeId) {
@@ -152,11 +167,14 @@ impl Coordinator {
         for id in self.ops.ids() {
             match self.ops.get_mut(id) {
                 Some(OpState::Write(write)) if write.targets.awaits(node) => {
-                    let progress = write.on_reply(node, Status::Lost, false);
+                    let progress = write.on_lost(node);
                     self.on_write_progress(now, id, progress);
+                    self.retry_if_stranded(now, id);
                 }
                 Some(OpState::Read(read)) if read.targets.awaits(node) => {
-                    self.on_read_failure(now, id, node, Status::Lost);
+                    let status = read.meta.status_after_loss();
+                    self.on_read_failure(now, id, node, status);
+                    self.retry_if_stranded(now, id);
                 }
                 Some(OpState::Hint(peer, _)) if *peer == node => {
                     self.complete_hint(now, id, false);

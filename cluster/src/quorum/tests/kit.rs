@@ -19,6 +19,7 @@ pub(super) const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
     quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
+    quorum_timeout: Duration::ZERO,
     has_read_leases: false,
     op_count_max: 10_000,
     op_bytes_max: 10_000_000,

@@ -55,6 +55,11 @@ pub trait Job: Send {
         true
     }
 
+    /// Returns false if its caller has stopped waiting. It still runs, but waits for no majority.
+    fn is_awaited(&self) -> bool {
+        true
+    }
+
     /// Jobs for one key that return the same level take effect in order, as the operations of a batch
     /// do. It may differ from the job's own level.
     fn ordered_at(&self) -> Option<Level> {
@@ -173,12 +178,21 @@ enum JobKind {
 pub trait Completion<T>: Send {
     /// Takes the result, on the job's core.
     fn complete(self, result: Result<T, Error>);
+
+    /// See [`Job::is_awaited`].
+    fn is_awaited(&self) -> bool {
+        true
+    }
 }
 
 impl<T: Send> Completion<T> for oneshot::Sender<Result<T, Error>> {
     fn complete(self, result: Result<T, Error>) {
         // The receiver may have been dropped.
         let _ = self.send(result);
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.is_closed()
     }
 }
 
@@ -232,6 +246,10 @@ where
         let args = self.hooks.equivalent.iter().flat_map(|it| &it.args);
         let command_bytes = args.map(|arg| size_of::<Vec<u8>>() + arg.len()).sum::<usize>();
         size_of::<Self>() + self.header.key.len() + self.header.payload_bytes + command_bytes
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.sender.is_awaited()
     }
 
     fn ordered_at(&self) -> Option<Level> {

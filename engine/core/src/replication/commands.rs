@@ -41,8 +41,10 @@ pub struct LookupStats {
 
 /// A request that has not started yet.
 pub(crate) struct QueuedRequest {
-    request: ReplicatedRequest,
-    level: Level,
+    pub(super) request: ReplicatedRequest,
+    pub(super) level: Level,
+    /// Its position among the requests of the core, or 0 before the first attempt to start it.
+    pub(super) number: u64,
     /// True if this core has computed the token with the key of the cluster that it has joined.
     is_token_final: bool,
 }
@@ -63,7 +65,12 @@ impl CoordinatedRequest {
 
 impl QueuedRequest {
     pub(crate) fn job(job: Box<dyn Job>) -> Self {
-        Self { level: job.level(), request: ReplicatedRequest::Job(job), is_token_final: false }
+        Self {
+            level: job.level(),
+            request: ReplicatedRequest::Job(job),
+            number: 0,
+            is_token_final: false,
+        }
     }
 }
 
@@ -72,10 +79,16 @@ impl Replication {
         self.config.request_timeout
     }
 
-    /// Sets how long a request may wait without a sign of progress.
-    pub fn set_request_timeout(&mut self, timeout: Duration) {
-        self.config.request_timeout = timeout;
-        self.coordinator.set_request_timeout(timeout);
+    /// Returns how long a request waits for a majority.
+    pub const fn quorum_timeout(&self) -> Duration {
+        self.config.quorum_timeout
+    }
+
+    /// Sets the two timeouts of the [settings](gridkv_cluster::quorum::Config).
+    pub const fn set_timeouts(&mut self, request_timeout: Duration, quorum_timeout: Duration) {
+        (self.config.request_timeout, self.config.quorum_timeout) =
+            (request_timeout, quorum_timeout);
+        self.coordinator.set_timeouts(request_timeout, quorum_timeout);
     }
 
     /// Queues a single-key request from a client of any core of this node.
@@ -92,7 +105,7 @@ impl Replication {
             ReplicatedRequest::Client { request, part: PartOutcome::Wait, out: self.pool.reply() };
         self.slots.prefetch_state(header.token.slot());
         let is_token_final = shards.was_rekeyed() && matches!(reply_to, ReplyTo::Client(_));
-        self.enqueue(QueuedRequest { request, level: header.level, is_token_final });
+        self.enqueue(QueuedRequest { request, level: header.level, number: 0, is_token_final });
     }
 
     /// Starts a request, unless it is invalid or must wait for earlier requests of its client.
@@ -100,7 +113,7 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        QueuedRequest { mut request, level, is_token_final }: QueuedRequest,
+        QueuedRequest { mut request, level, number, is_token_final }: QueuedRequest,
     ) {
         let key = request.key();
         if key.len() > KEY_BYTES_MAX {
@@ -136,16 +149,20 @@ impl Replication {
                 }
             }
         }
-        if let Some(key) = request.ordering_key() {
+        let number = if number == 0 { self.waiting.next_number() } else { number };
+        let queued = QueuedRequest { request, level, number, is_token_final };
+        if self.must_wait(&queued, path) {
+            return self.waiting.push(now.at, queued, path);
+        }
+        if let Some(key) = queued.request.ordering_key() {
             // The leader waits for a majority, which a configured quorum may exceed.
             let may_follow = level == Level::Quorum && self.config.quorums.write.is_none();
             match self.order.start(key, path, may_follow) {
                 Ok(taken) => path = taken,
-                Err(held) => {
-                    return held.push_back(QueuedRequest { request, level, is_token_final });
-                }
+                Err(held) => return held.push_back(queued),
             }
         }
+        let request = queued.request;
         if path == Path::Leader {
             self.coordinator.stats_mut().started += 1;
             self.start_at_leader(now, request, path, awaited_level);
@@ -320,14 +337,22 @@ impl Replication {
         if let Some(key) = request.ordering_key()
             && let Some(held) = self.order.finish(key, path)
         {
-            held.into_iter().rev().for_each(|held| self.queued.push_front(held));
+            if matches!(result, Err(Error::NotApplied { .. } | Error::Unknown { .. }))
+                && self.hosts.departures.is_abandoned(&request)
+                && matches!(request, ReplicatedRequest::Client { .. })
+            {
+                // They have waited for the same majority, and are dropped there.
+                held.into_iter().for_each(|held| self.waiting.push(now.at, held, path));
+            } else {
+                held.into_iter().rev().for_each(|held| self.queued.push_front(held));
+            }
         }
         self.finish(request, result);
     }
 
     /// Sends the result of a request to its client or caller. The version is that of the record that
     /// was read or written, or zero if there is none.
-    fn finish(&mut self, request: ReplicatedRequest, result: Result<Version, Error>) {
+    pub(super) fn finish(&mut self, request: ReplicatedRequest, result: Result<Version, Error>) {
         let completed = match request {
             ReplicatedRequest::Job(mut job) => {
                 job.on_version(*result.as_ref().unwrap_or(&Version::ZERO));

@@ -14,7 +14,7 @@
 //! - `client_order`: keeps a client's requests in order across those paths
 //! - `slots`: drives slot leaders, their acceptors, and forwarding to them
 //! - `eviction`: deletes keys while a replica is above its memory limit
-//! - `flow`: applies backpressure, and reports slow links
+//! - `flow`: applies backpressure, holds requests that have no majority, and reports slow links
 //! - `flush`: applies a cluster-wide flush to the local shards
 //! - `incoming`, `outgoing`: decode and encode the messages of peers
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
@@ -41,7 +41,6 @@ mod flow;
 mod flush;
 mod incoming;
 mod outgoing;
-
 pub mod readiness;
 mod reads;
 mod replica_repair;
@@ -159,6 +158,7 @@ pub struct Replication {
     announced_at: Option<Instant>,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
+    waiting: flow::patience::Waiting,
     pending: OpTable<CoordinatedRequest>,
     speculative: OpTable<SpeculativeRead>,
     /// Speculative reads that must start again as ordinary ones.
@@ -179,7 +179,7 @@ pub struct Replication {
     traces: Tracer,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: LookupStats,
-    /// When a request last failed because its replicas or their leader were too slow.
+    /// When a request last failed or was overdue because its replicas or their leader were too slow.
     pub(crate) timed_out_at: Option<Instant>,
     /// Memory charged for requests that are waiting.
     account: Account,
@@ -228,6 +228,7 @@ impl Replication {
             allows_direct_reads: false,
             announced_at: None,
             queued: VecDeque::new(),
+            waiting: flow::patience::Waiting::default(),
             pending: OpTable::new(0),
             speculative: OpTable::new(0),
             cancelled_reads: VecDeque::new(),
@@ -292,7 +293,7 @@ impl Replication {
     /// Returns true if no request is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.queued.is_empty()
-            && self.pending.count() + self.speculative.count() == 0
+            && self.waiting.count() + self.pending.count() + self.speculative.count() == 0
             && self.hosts.request_count == 0
             && self.slots.is_idle()
     }
@@ -303,6 +304,7 @@ impl Replication {
         let deadlines = [
             has_work.then_some(Instant::ZERO),
             self.coordinator.poll_timeout(),
+            self.waiting_deadline(),
             self.speculative.first().map(|(_, read)| read.speculation.hedge_at),
             self.anti_entropy.poll_timeout(),
             self.slots.next_deadline(),
@@ -379,13 +381,18 @@ impl Replication {
         self.hosts.spent = 0;
         self.slots.start_iteration(now, &self.coordinator);
         let has_expired = self.handle_timeouts(now, shards);
+        let is_wait_over = self.waiting_deadline().is_some_and(|at| at <= now.at);
+        if is_wait_over {
+            self.advance_waiting(now, shards);
+            self.drain(now, shards);
+        }
         self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
         self.advance_tombstone_gc(shards);
         self.advance_eviction(now, shards);
         self.advance_watermarks(now, shards);
         self.drain(now, shards);
-        has_started || has_expired
+        has_started || has_expired || is_wait_over
     }
 
     /// Handles expired timeouts. Returns true if a request timed out. This runs before new messages
@@ -556,6 +563,7 @@ impl Replication {
         view.suspected.extend(self.slots.avoided.keys());
         self.slots.on_view(now, &view);
         self.coordinator.on_view(now, view);
+        self.check_majorities();
         self.cancel_speculations(|_| true);
     }
 

@@ -85,6 +85,17 @@ impl Replication {
         others.chain(local).collect()
     }
 
+    /// Returns the peers to which this core's messages are lost.
+    pub const fn failing_links(&self) -> &BTreeSet<NodeId> {
+        &self.failing
+    }
+
+    /// Returns false if gossip suspects a node, or this core's link to it has failed.
+    pub fn is_responsive(&self, node: NodeId) -> bool {
+        !self.failing.contains(&node)
+            && self.state.as_ref().is_none_or(|it| !it.suspected.contains(&node))
+    }
+
     /// Returns true if another thread may serve a read at level `one` from the local replica.
     pub fn serves_locally(&self, token: Token) -> bool {
         self.allows_direct_reads

@@ -213,6 +213,13 @@ impl ReplicatedStep {
         self.state.topology.migrating_count() == 0 && self.check_quorum(is_selected).is_ok()
     }
 
+    /// Returns true if the step has failed, and further members could make it succeed.
+    pub fn lacks_replies(&self, is_selected: impl Fn(Token) -> bool) -> bool {
+        !self.is_unordered
+            && self.responders.len() < self.state.topology.members.len()
+            && self.check_quorum(is_selected).is_err()
+    }
+
     /// Handles the reply of a node.
     pub fn on_reply(&mut self, node: NodeId, reply: CallReply) {
         let (keys, next, pending) = match reply {

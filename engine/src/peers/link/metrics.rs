@@ -91,6 +91,7 @@ pub(crate) struct ClusterMetrics {
     pub(crate) evicted_count: u64,
     pub(crate) swim: swim::Stats,
     pub(crate) forwarded_count: u64,
+    pub(crate) waiting_count: u64,
     pub(crate) local_health: u32,
     pub(crate) datagrams_refused: u64,
     pub(crate) anti_entropy: anti_entropy::Stats,
@@ -107,6 +108,7 @@ impl ClusterMetrics {
         self.frames_in += other.frames_in;
         self.frames_out += other.frames_out;
         self.refused_count += other.refused_count;
+        self.waiting_count += other.waiting_count;
         self.forwarded_count += other.forwarded_count;
         self.datagrams_refused += other.datagrams_refused;
         self.evicted_count += other.evicted_count;

@@ -423,6 +423,7 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
     metrics.replication = coordinator.stats();
     metrics.op_count = coordinator.op_count() as u64;
     metrics.dropped_hint_count = coordinator.lost_count();
+    metrics.waiting_count = replication.waiting_count() as u64;
     metrics.forwarded_count = replication.forwarded_count();
     metrics.anti_entropy = replication.anti_entropy_stats();
     cluster.links.add_counters(metrics);
@@ -522,6 +523,7 @@ impl Status {
             gauge("members_suspect", "Suspected members.", count(MemberState::Suspect)),
             gauge("members_dead", "Unreachable members.", count(MemberState::Dead)),
             gauge("operations_in_flight", "Replicated operations in flight.", metrics.op_count),
+            gauge("requests_waiting", "Requests without a majority.", metrics.waiting_count),
             gauge("led_slots", "Slots that this node leads.", metrics.led_slot_count),
             gauge("lag_writes", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             gauge(

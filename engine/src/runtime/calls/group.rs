@@ -162,9 +162,12 @@ impl Submission {
     }
 
     /// Makes a separate submission responsible for one call.
-    pub(super) fn split_off(&mut self, index: usize) -> Self {
+    pub(super) fn split_off(&mut self, index: usize) -> SingleCall {
         self.calls &= !(1 << index);
-        Self { group: Arc::clone(&self.group), calls: 1 << index, ..*self }
+        SingleCall {
+            submission: Self { group: Arc::clone(&self.group), calls: 1 << index, ..*self },
+            index,
+        }
     }
 
     /// Stores the results of calls with these indexes, and wakes their tickets.
@@ -207,6 +210,23 @@ impl Drop for Submission {
             let indexes = (0..CALL_COUNT_MAX).filter(|index| calls >> index & 1 != 0);
             self.complete(indexes.map(|index| (index, Err(Error::Interrupted))), None);
         }
+    }
+}
+
+/// The duty to supply the result of one call.
+pub(super) struct SingleCall {
+    submission: Submission,
+    index: usize,
+}
+
+impl gridkv_core::exec::job::Completion<Output> for SingleCall {
+    fn complete(mut self, result: Result<Output, Error>) {
+        self.submission.complete([(self.index, result)].into_iter(), None);
+    }
+
+    fn is_awaited(&self) -> bool {
+        let state = self.submission.group.state();
+        state.owner.is_some() || state.slots[self.index].has_ticket
     }
 }
 

@@ -46,9 +46,7 @@ pub(crate) fn run(core: &mut Core, mut submission: Submission) {
             done.hold.into_iter().for_each(|hold| add_hold(&mut holds, hold));
             job.results.push((index, done));
         } else {
-            let mut own = submission.split_off(index);
-            let complete = move |result| own.complete([(index, result)].into_iter(), None);
-            core.defer_call(call.into_job(token, levels, complete));
+            core.defer_call(call.into_job(token, levels, submission.split_off(index)));
         }
     }
     drop(rest);

@@ -120,7 +120,8 @@ impl Session {
         self.leave_queues(state, &blocked);
         (self.barrier, self.client.is_blocked) = (None, false);
         self.client.active_at = state.now;
-        if reply.is_empty() {
+        let must_move = reply.strip_prefix(b"-").is_some_and(|it| state.is_reason_to_move(it));
+        if reply.is_empty() || must_move {
             // The reply to a later request would be mistaken for this one.
             self.begin_close();
         }
@@ -133,7 +134,7 @@ impl Session {
             state.recorder.requests.count_failure(&blocked.start);
         }
         let offset = self.replies.buffer().len();
-        if !blocked.is_muted && !self.is_muted() {
+        if !must_move && !blocked.is_muted && !self.is_muted() {
             self.replies.buffer().extend_from_slice(reply);
         }
         match hold {

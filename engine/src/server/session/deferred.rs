@@ -39,13 +39,16 @@ impl Session {
 
     /// Adds a part to its slot in the reply queue.
     #[inline(always)]
-    pub(super) fn deliver_queued(
+    pub(in crate::server) fn deliver_queued(
         &mut self,
         state: &mut ServerState,
         sequence: u64,
         part: PartOutcome,
         bytes: &[u8],
     ) {
+        if part == PartOutcome::Failed && self.withhold(state, sequence, bytes) {
+            return;
+        }
         if let Some(completed) = self.replies.deliver(sequence, part, bytes) {
             if part == PartOutcome::Failed {
                 state.recorder.requests.count_failure(&completed.0);
@@ -68,6 +71,9 @@ impl Session {
         }
         self.adjust_window(bytes.len());
         let split = &mut self.split.as_mut().expect("a transaction outlives its parts").split;
+        if part == PartOutcome::Failed && self.is_dismissed && state.is_reason_to_move(bytes) {
+            split.discard_replies();
+        }
         split.on_reply((sequence - FIRST_PART) as usize, part, bytes);
     }
 

@@ -72,11 +72,16 @@ impl Session {
         self.has_background_work() || self.has_started_work() || (has_input && may_serve)
     }
 
+    /// Returns true if at most one request, or part of a transaction, is waiting for its result.
+    pub(in crate::server) const fn has_single_request(&self) -> bool {
+        self.replies.waiting_count() <= 1 && self.split.is_none()
+    }
+
     /// Returns true if no request is running and all output has been sent.
     pub(in crate::server) fn is_drained(&self) -> bool {
         let is_running =
             self.incremental.is_some() || self.blocked.is_some() || self.held.is_some();
-        !is_running && self.replies.is_drained()
+        (!is_running && self.replies.is_drained()) || self.has_reached_withheld()
     }
 
     /// Returns the time since which the client has neither read nor sent anything. Sending counts

@@ -169,6 +169,11 @@ pub(crate) struct Session {
     pub(super) is_eof: bool,
     /// True once the connection is closed, while the session completes its work.
     pub(super) is_detached: bool,
+    /// True if the client should use another node. `withheld` has the errors that it will not see.
+    pub(super) is_dismissed: bool,
+    pub(super) withheld: Vec<(u64, Vec<u8>)>,
+    /// True once the cores have been told that it waits for no majority.
+    pub(super) has_left: bool,
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
     /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
@@ -252,6 +257,9 @@ impl Session {
             corked_until: None,
             is_eof: false,
             is_detached: false,
+            is_dismissed: false,
+            has_left: false,
+            withheld: Vec::new(),
             is_paused: false,
             is_in_flush_queue: false,
             is_ready: false,

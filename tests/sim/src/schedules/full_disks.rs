@@ -189,6 +189,8 @@ impl Run<'_> {
             self.take_replies(&[])
         } else {
             self.cluster.isolate(self.rng.usize(..self.cluster.node_count() - 1));
+            let end = self.cluster.now + self.cluster.options.quorum_timeout;
+            self.cluster.run_until(end, |_| false);
             self.take_replies(commands)
         };
         self.cluster.heal(0);

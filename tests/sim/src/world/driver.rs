@@ -107,6 +107,7 @@ impl Core {
         let replication = Some(ReplicationSetup {
             config: Config {
                 request_timeout: options.request_timeout,
+                quorum_timeout: options.quorum_timeout,
                 quorums: QuorumConfig { write: None, read: None },
                 drift_max: options.drift_max,
                 has_read_leases: options.has_read_leases,

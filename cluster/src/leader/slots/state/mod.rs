@@ -367,6 +367,10 @@ pub(super) struct Origin<R> {
     pub(super) futile_count: u8,
     /// When a command last completed, or its leader reported progress. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
+    /// When the requests last stayed only because of the quorum timeout (F6).
+    pub(super) stalled_at: Option<Instant>,
+    /// The start of the first such silence since a command last completed.
+    pub(super) stalled_since: Option<Instant>,
     /// Requests below this ID were ahead when the first group was sent, or its leader last reported (F5).
     /// A retry does not change it, so that one which keeps failing times out.
     pub(super) queued_behind: Option<OpId>,
@@ -386,6 +390,8 @@ impl<R> Default for Origin<R> {
             timeout_count: 0,
             futile_count: 0,
             progress_at: Instant::ZERO,
+            stalled_at: None,
+            stalled_since: None,
             queued_behind: None,
             sync_requested_at: None,
             plain_writes: Vec::new(),
@@ -511,6 +517,7 @@ impl<R: Request> SlotRequests<R> {
     pub(super) fn reset(&mut self) {
         (self.needs_tombstones, self.has_lost_election) = (false, false);
         (self.origin.progress_at, self.origin.queued_behind) = (Instant::ZERO, None);
+        (self.origin.stalled_at, self.origin.stalled_since) = (None, None);
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();

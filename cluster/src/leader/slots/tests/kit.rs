@@ -73,6 +73,7 @@ impl Trio {
             request_timeout: Duration::from_secs(1),
             quorums: QuorumConfig { write: None, read: None },
             drift_max: Duration::from_millis(500),
+            quorum_timeout: Duration::ZERO,
             has_read_leases: false,
             op_count_max: 100,
             op_bytes_max: 10_000,
@@ -255,7 +256,7 @@ impl Trio {
         let Member { host, slots, coordinator, .. } = &mut self.members[at];
         let parts: Vec<_> = host.log.range(1..).map(|(number, it)| (*number, it.clone())).collect();
         (*slots, host.is_waiting) =
-            (Slots::new(self.now.at.as_nanos(), self.shared_load_min, 1), false);
+            (Slots::new(self.now.at.as_nanos() + at as u64, self.shared_load_min, 1), false);
         let is_valid =
             slots.load_head(SLOT.into(), host.log.get(&0).map(Vec::as_slice), &parts, |_| TOKEN);
         for (instance, head) in &host.other_heads {

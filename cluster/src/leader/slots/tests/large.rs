@@ -275,3 +275,19 @@ fn refused_attempts_do_not_extend_a_timeout() {
     }
     assert!(matches!(trio.results(1)[..], [Err(Failure::NotApplied(_))]));
 }
+
+/// Each member has another head, and none has the space for the open batch of a peer.
+#[test]
+fn consecutive_large_batches_need_no_second_copy() {
+    let mut trio = Trio::led();
+    trio.submit(0, Op::LargeAppend);
+    let arrives = |it: &Sent| without(2)(it) && !matches!(it.message(), Message::Commit(_));
+    wait_until(&mut trio, arrives, |it| applied_counts(it)[0] == PARTS && !it.head(0).is_open());
+    trio.submit(0, Op::LargeAppend);
+    wait_until(&mut trio, without(0), |it| it.head(0).batch().parts.is_some());
+    assert!((0..3).all(|it| trio.restart(it)) && trio.head(1).is_open());
+    trio.members.iter_mut().for_each(|it| it.host.is_full = true);
+    trio.submit(1, Op::Get).wait(2_000, |_| true);
+    assert_eq!(trio.results(1), ok(&["xx"]));
+    assert_eq!(applied_counts(&trio), [PARTS, PARTS, 0]);
+}

@@ -263,6 +263,9 @@ impl Host for SlotHost<'_> {
         std::mem::swap(&mut effects.missing, &mut view.batch.missing);
         std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
         std::mem::swap(&mut effects.absent, &mut view.batch.absent);
+        if std::mem::take(&mut view.batch.needs_slot) {
+            self.anti_entropy.expedite_merge(self.now, self.slot.first());
+        }
         (current, effects)
     }
 
@@ -317,6 +320,10 @@ impl Host for SlotHost<'_> {
         let Some(result) = result else { return Some(request) };
         self.state.finished.push((request, result));
         None
+    }
+
+    fn is_abandoned(&self, request: &SlotRequest) -> bool {
+        self.state.departures.is_abandoned(&request.request)
     }
 
     fn fail(&mut self, request: SlotRequest, failure: Failure) {

@@ -23,6 +23,7 @@ use crate::account::working_memory::Grant;
 use crate::error::Error;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::Access;
+use crate::shard::Role;
 use crate::shard::view::write_set::WriteSet;
 use crate::wait::Wait;
 
@@ -72,6 +73,10 @@ impl Request for SlotRequest {
         self.request.access() != Access::Read
     }
 
+    fn is_consumer(&self) -> bool {
+        matches!(&self.request, ReplicatedRequest::Client { request, .. } if request.command.role() == Role::Consumer)
+    }
+
     fn memory_bytes(&self) -> usize {
         self.request.memory_bytes()
     }
@@ -113,6 +118,7 @@ impl Request for SlotRequest {
 pub(super) struct HostState {
     pub(super) request_count: usize,
     pub(super) forwarded_count: u64,
+    pub(super) departures: super::flow::patience::Departures,
     /// The work done by commands in this iteration, in the units of the work budget.
     pub(super) spent: usize,
     /// The working memory of the batches that the slots hold.

@@ -1,6 +1,7 @@
 //! Counts the allocations and messages of requests on three nodes. Faults are covered in `tests/sim`.
 
 mod pages;
+mod patience;
 mod progress;
 
 use std::pin::Pin;
@@ -34,6 +35,7 @@ const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(2),
     quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
+    quorum_timeout: Duration::ZERO,
     has_read_leases: false,
     op_count_max: 1 << 16,
     op_bytes_max: 1 << 24,

@@ -56,6 +56,8 @@ pub(crate) struct BatchAccess {
     /// True if it has accessed a key that is not current.
     pub(crate) has_missed: bool,
     pub(crate) has_missed_page: bool,
+    /// True if it waits until all keys of the slot are current.
+    pub(crate) needs_slot: bool,
     /// True while keys may be read although they are not current, because they are validated later.
     pub(crate) is_optimistic: bool,
     /// True if the running command only requests its records, because an earlier one has to wait.
@@ -132,6 +134,7 @@ impl BatchAccess {
         match (self.slot, &self.current) {
             (None, _) | (_, Current::All) => Ok(()),
             (Some(slot), _) => {
+                self.needs_slot = true;
                 Err(self.request(Key { bytes: &hidden::slot_prefix(slot), token: slot.first() }))
             }
         }

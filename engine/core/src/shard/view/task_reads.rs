@@ -1,6 +1,7 @@
 //! The reads of a task. It asks its driver for records, and pauses until it has copies.
 //!
-//! The copies of keys are kept to the end, so reads are repeatable. Of the hidden records, only
+//! The copies of keys are kept to the end, so reads are repeatable. Only a task whose reads are
+//! validated drops their values, whenever those exceed its budget. Of the hidden records, only
 //! recent copies are kept, so a task can search a collection that is larger than memory.
 
 use std::cell::{Cell, RefCell};
@@ -149,8 +150,11 @@ impl Read {
 
 /// Returns the approximate memory of a copy.
 pub(crate) fn copy_bytes(read: &Read, found: &Found) -> usize {
-    let value_bytes = found.iter().flatten().map(|it| it.value.len()).sum::<usize>();
-    COPY_OVERHEAD_BYTES + read.key.len() + value_bytes
+    COPY_OVERHEAD_BYTES + read.key.len() + value_bytes(found)
+}
+
+pub(crate) fn value_bytes(found: &Found) -> usize {
+    found.iter().flatten().map(|it| it.value.len()).sum()
 }
 
 /// The work of a [`Query`]. It is repeated after [`Error::Busy`].
@@ -173,6 +177,8 @@ pub(crate) struct Exchange {
     pub(crate) query: Option<Query>,
     /// A page that a leader should fetch from other replicas first.
     pub(crate) bad_page: Option<PageKey>,
+    /// True if the task must drop the values of its keys before it asks for more.
+    pub(crate) is_over_budget: bool,
 }
 
 /// The state that a task shares with its driver.
@@ -299,10 +305,27 @@ impl TaskReads {
             working_memory::release_copies(self.older_generation_bytes);
             self.older_generation_bytes = std::mem::take(&mut self.generation_bytes);
         }
+        let is_over_budget = std::mem::take(&mut self.link.exchange.borrow_mut().is_over_budget);
+        if is_over_budget {
+            self.drop_values();
+        }
         sort_reads(&mut reads);
         self.link.exchange.borrow_mut().wanted = reads;
         coroutine::pause();
         self.take_found();
+    }
+
+    /// Keeps only the existence, version and expiry of each key.
+    #[cold]
+    fn drop_values(&mut self) {
+        for copy in coroutine::paced(self.copies[0].values_mut()) {
+            if let Ok(Some(record)) = &mut copy.found {
+                let bytes = std::mem::take(&mut record.value).len();
+                copy.usage = copy.usage.max(Usage::Touch);
+                self.key_bytes -= bytes;
+                working_memory::release_copies(bytes);
+            }
+        }
     }
 
     /// Stores the copies that the driver has supplied.

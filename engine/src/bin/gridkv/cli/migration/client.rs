@@ -75,7 +75,13 @@ impl Client {
         client.settle_time = timeout.unwrap_or(REQUEST_TIMEOUT).saturating_mul(2);
         let is_durable = client.setting("appendfsync")?.is_some_and(|it| it == "always")
             && client.setting("appendonly")?.is_some_and(|it| it == "yes");
-        if !is_durable && info_field(&client.info("cluster")?, "cluster_enabled") != Some("1") {
+        if info_field(&client.info("cluster")?, "cluster_enabled") == Some("1") {
+            // A command that has been forwarded may run for that long.
+            let patience = client
+                .setting("quorum-timeout")?
+                .and_then(|it| humantime::parse_duration(&it).ok());
+            client.settle_time = client.settle_time.saturating_add(patience.unwrap_or_default());
+        } else if !is_durable {
             client.volatile_run = info_field(&client.info("server")?, "run_id").map(str::to_owned);
         }
         Ok(client)

@@ -1,5 +1,7 @@
 //! Backpressure on clients, and the reports of [slow links](gridkv_cluster::quorum::SlowStream).
 
+pub(super) mod patience;
+
 use std::rc::Rc;
 
 use gridkv_cluster::wire::message::{NO_REPLY, Reply, ReplyKind, encode_key};
@@ -19,6 +21,11 @@ impl Replication {
     /// Returns true if so much is in flight that no new request may start.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
+        self.waiting.has_ready || self.is_overloaded()
+    }
+
+    #[inline]
+    pub(super) fn is_overloaded(&self) -> bool {
         if self.coordinator.is_window_full() {
             return true;
         }
@@ -30,7 +37,10 @@ impl Replication {
             + command_count / COMMANDS_PER_LOAD;
         load >= LOAD_MAX && {
             let millis = self.coordinator.base_round_trip().as_millis() as usize;
-            load >= (LOAD_MAX + LOAD_PER_MILLISECOND * millis).min(self.config.op_count_max / 2)
+            // What was in flight when a majority was lost must leave room for the other requests.
+            let factor = 1 + usize::from(self.waiting.lacks_majority);
+            load >= (factor * (LOAD_MAX + LOAD_PER_MILLISECOND * millis))
+                .min(self.config.op_count_max / 2)
         }
     }
 

@@ -1,0 +1,78 @@
+//! What clients see while their node has no majority.
+
+use gridkv_tests::client::{ReadEnd, bulk, encode_line, ok};
+use gridkv_tests::cluster::{Cluster, Spec};
+
+const WAITING: &str = "gridkv_cluster_requests_waiting";
+
+/// Returns a cluster whose first member has lost the others.
+fn lone_member(cores: &str) -> Cluster {
+    let mut cluster = Cluster::new(3, &Spec::file().with("--quorum-timeout 5min"));
+    cluster.members[0].set("--cores", cores);
+    cluster.start_all();
+    cluster.wait_until_ready();
+    cluster.members[0].connect().cmd("RPUSH jobs first second");
+    cluster.kill_and_detect(&[1, 2]);
+    cluster
+}
+
+#[test]
+#[ignore = "slow"]
+fn requests_wait_for_a_majority() {
+    let mut cluster = lone_member("2");
+    let node = &mut cluster.members[0];
+    // The second connection is not read up to its end, because its window is full.
+    for count in [1, 100] {
+        let mut leaving = node.connect();
+        leaving.send_raw(&encode_line("LPOP jobs").repeat(count));
+        leaving.shutdown_write();
+        let replies = String::from_utf8(leaving.read_to_end().0).unwrap();
+        assert!(replies.lines().all(|it| it.starts_with("-NOQUORUM")), "{replies}");
+        assert!((1..100).contains(&replies.lines().count()), "the rest must not start");
+    }
+    let mut clients = ["KEYS jobs", "SET key value", "LPOP jobs"].map(|line| {
+        let mut client = node.connect();
+        client.send_raw(&encode_line(line));
+        client
+    });
+    node.wait_for_metric(WAITING, 2);
+    cluster.members[1].start();
+    assert_eq!(clients[0].reply_text(), "jobs");
+    assert_eq!((clients[1].reply(), clients[2].reply()), (ok(), bulk("first")));
+}
+
+#[test]
+#[ignore = "slow"]
+fn clients_that_should_move_see_no_error() {
+    let mut cluster = lone_member("1");
+    let node = &mut cluster.members[0];
+    let (mut operator, mut consumer) = (node.connect(), node.connect());
+    operator.cmd_ok("CONFIG SET quorum-timeout 1ms");
+    consumer.assert_error("GET key", "NOQUORUM");
+    consumer.send(&["BLPOP", "jobs", "0"]);
+    assert_eq!(consumer.read_to_end(), (Vec::new(), ReadEnd::Closed));
+
+    operator.cmd_ok("CONFIG SET quorum-timeout 5min");
+    let clients = [
+        ("PING\r\nGET key\r\nPING\r\n", "+PONG\r\n"),
+        ("WATCH key\r\n", ""),
+        ("SET key value\r\nPUBLISH news x\r\n", ""),
+        ("MULTI\r\nINCR a\r\nINCR b\r\nEXEC\r\n", "+OK\r\n+QUEUED\r\n+QUEUED\r\n"),
+    ];
+    let clients = clients.map(|(requests, replies)| {
+        let mut client = node.connect();
+        client.send_raw(requests.as_bytes());
+        (client, replies)
+    });
+    node.wait_for_metric(WAITING, 5);
+    operator.cmd("SENTINEL MASTERS");
+    for (mut client, replies) in clients {
+        assert_eq!(client.read_to_end(), (replies.into(), ReadEnd::Closed));
+        // The clients with several requests wait for the timeout.
+        operator.cmd_ok("CONFIG SET quorum-timeout 1ms");
+    }
+    drop(consumer);
+    gridkv_tests::wait_for("the sessions to end", || {
+        operator.cmd_text("INFO clients").contains("connected_clients:1\r")
+    });
+}
