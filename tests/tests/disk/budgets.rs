@@ -2,6 +2,7 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::long_requests::{BURST_CLIENT_COUNT, burst};
 use gridkv_tests::server::ServerProcess;
@@ -47,9 +48,10 @@ fn cold_reads_keep_no_block_per_key() {
 /// The values have 240 MB.
 #[test]
 #[ignore = "slow"]
-fn script_may_read_more_than_its_budget() {
-    let (_directory, data) = temp_path("data");
-    let server = ServerProcess::on_disk(&data, "--cores 1 --cache 8MiB --request-memory 16MiB");
+fn leader_drops_values_above_the_budget() {
+    let spec = Spec::default().with("--replicas 1 --cache 8MiB --request-memory 16MiB");
+    let mut cluster = Cluster::start_ready(1, &spec.with("--storage file"));
+    let server = cluster.members[0].program();
     let mut client = server.connect();
     for number in 0..2_400 {
         client.cmd(&format!("SETRANGE {{a}}{number} 99999 v"));
