@@ -50,7 +50,7 @@ fn cold_reads_keep_no_block_per_key() {
 #[ignore = "slow"]
 fn leader_drops_values_above_the_budget() {
     let spec = Spec::default().with("--replicas 1 --cache 8MiB --request-memory 16MiB");
-    let mut cluster = Cluster::start_ready(1, &spec.with("--storage file"));
+    let mut cluster = Cluster::start_ready(1, &spec.with("--storage file --script-timeout 60s"));
     let server = cluster.members[0].program();
     let mut client = server.connect();
     for number in 0..2_400 {
