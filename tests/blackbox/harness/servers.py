@@ -184,7 +184,7 @@ class Node(Server):
         if self in self.cluster.nodes and self.cluster.size > 1:
             seeds = ",".join(node.address for node in self.cluster.nodes if node is not self)
             options |= dict(node_id=self.name, cluster=self.address) | ({} if "bootstrap" in once else {"join": seeds})
-        elif not (self.options | once).get("cluster"):
+        if not (options | self.options | once).get("cluster"):
             del options["quorum_timeout"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GRIDKV_")}
         if self.clock:
