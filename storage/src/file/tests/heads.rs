@@ -347,7 +347,7 @@ fn damaged_amendment_counts_only_with_its_head() {
         let amendment = HeadKey { part: HeadKey::AMENDMENT, slot: KEPT };
         let Location { file, offset } = fx.store.heads.get(amendment).unwrap().location;
         // Live data seals the file, and keeps compaction away from it.
-        (0..6).for_each(|number| _ = fx.set(&key(number), &[7; 25_000]));
+        (0..6).for_each(|number| fx.set(&key(number), &[7; 25_000]));
         if is_replaced {
             contract::put_head(&mut fx.store, KEPT, Some(b"settled")).unwrap();
         }
