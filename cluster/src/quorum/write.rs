@@ -139,6 +139,10 @@ impl QuorumWrite {
 
     /// Records that the write has lost its quorum with the connections.
     pub(super) fn on_interrupted(&mut self, drift_max: std::time::Duration) {
+        if self.targets.has_quorum(self.quorum, |it| it.may_ack() || it.is_conflict()) {
+            // It has only a conflict, which a retry resolves at once.
+            return;
+        }
         // Another clock may lead this one by the drift, and a version may lead that clock by as much.
         self.concurrent_after = Some(self.version.timestamp.wall() + drift_max * 2);
     }
