@@ -250,7 +250,7 @@ fn queued_transactions_are_limited_per_tenant() {
     let keys: Vec<String> = (0..40_000).map(|number| format!("k{number}")).collect();
     (0..8).for_each(|_| other.call_ok(&variadic("WATCH", &keys[..2_000])));
     assert!(error_text(&other.call(&variadic("WATCH", &keys))).contains("(request_memory)"));
-    other.cmd_ok("UNWATCH");
+    assert!(error_text(&other.try_exec(&[])).starts_with("EXECABORT"));
     assert_eq!(other.exec(&[&["GET", "k1"]]), Some(vec![Value::Null]));
     node.stop();
 }

@@ -46,6 +46,8 @@ struct WatchSet {
     keys: BTreeMap<Vec<u8>, Watch>,
     /// Accounts for the memory of the watched keys.
     memory: Option<ClientCharge>,
+    /// True if a `WATCH` has failed to read its keys.
+    is_incomplete: bool,
 }
 
 impl Watches {
@@ -54,7 +56,12 @@ impl Watches {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.borrow().keys.is_empty()
+        self.0.borrow().keys.is_empty() && !self.is_incomplete()
+    }
+
+    /// Returns true if `EXEC` must abort, because it would miss a change of a watched key.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.0.borrow().is_incomplete
     }
 
     fn contains(&self, key: &[u8]) -> bool {
@@ -115,10 +122,13 @@ pub(crate) async fn watch(call: TaskCall) -> Result {
     let (watches, accounts) = (&call.client.watches, &call.client.accounts);
     let mut new_keys: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
     new_keys.retain(|key| !watches.contains(key));
+    // A pipelined EXEC is sent before the client can see an error.
+    let was_incomplete = std::mem::replace(&mut watches.0.borrow_mut().is_incomplete, true);
     new_keys.iter().try_for_each(|key| watches.reserve(key, accounts))?;
     let handle = call.handle.with_consistency(Level::Linearizable);
     let captured = capture(&handle, new_keys.into_iter().cloned().collect()).await?;
     watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
+    watches.0.borrow_mut().is_incomplete = was_incomplete;
     call.reply_ok();
     Ok(())
 }

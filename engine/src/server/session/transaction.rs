@@ -175,6 +175,7 @@ impl Session {
         let Some(mut multi) = self.client.multi.take() else {
             return self.reject(state, &Failure::text("ERR EXEC without MULTI"));
         };
+        multi.is_aborted |= self.client.watches.is_incomplete();
         multi.transaction.watches = self.client.watches.take();
         if multi.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
