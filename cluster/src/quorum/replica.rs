@@ -220,6 +220,8 @@ pub fn serve(
         Kind::Repair | Kind::Merge if (context.slot_status)(token).is_cut_between(version) => {
             Ok(refused(Reason::Frozen))
         }
+        // Catch-up would otherwise deliver the writes that this leader has just deferred.
+        Kind::Repair if (context.slot_status)(token).is_reserved => Ok(refused(Reason::Frozen)),
         // Only anti-entropy may use the reserve. Catch-up would fill it with writes that have since
         // expired or been overwritten.
         Kind::Repair => store.apply(token, mutation).map(merged),

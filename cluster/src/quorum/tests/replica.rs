@@ -253,13 +253,15 @@ fn store_errors_refuse_and_busy_stores_retry() {
 }
 
 #[test]
-fn slot_status_affects_writes_but_not_repairs() {
+fn reservation_defers_writes_and_repairs() {
     let mut node = Fixture::new();
     node.status.leadership = Leadership::Promised(1, 2);
     assert_eq!(node.send(Write, &put(b"a", 1)), written(Leadership::Promised(1, 2)));
     (node.status.is_reserved, node.status.pending) = (true, version(5));
     let frozen = ReplyKind::Refused { epoch: node.view.epoch(), reason: Reason::Frozen };
     assert_eq!(node.send(Write, &put(b"b", 9)), frozen);
+    assert_eq!(node.send(Repair, &put(b"b", 9)), frozen);
+    node.status.is_reserved = false;
     assert_eq!(node.reply_and_hold(Repair, &put(b"c", 2)).1, Hold::Appended);
     assert_eq!(node.read().1, Some(b"c".to_vec()));
 }
