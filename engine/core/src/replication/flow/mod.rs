@@ -26,7 +26,9 @@ impl Replication {
 
     #[inline]
     pub(super) fn is_overloaded(&self) -> bool {
-        if self.coordinator.is_window_full() {
+        if self.coordinator.is_window_full()
+            || self.coordinator.op_bytes() > self.config.op_bytes_max / 4 * 3
+        {
             return true;
         }
         let command_count = self.hosts.request_count;
