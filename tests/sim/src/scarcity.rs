@@ -36,6 +36,7 @@ impl Scarcity {
             working: WorkingLimits {
                 allowance_bytes: [1, 1_000, working.allowance_bytes][rng.usize(..3)],
                 pool_bytes: [0, 20_000, working.pool_bytes][rng.usize(..3)],
+                read_bytes: if stream(seed, "reads").u8(..4) == 0 { 0 } else { working.read_bytes },
             },
             tasks: TaskLimits {
                 task_count: [1, 3, defaults.task_count][rng.usize(..3)],

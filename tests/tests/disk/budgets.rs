@@ -45,24 +45,41 @@ fn cold_reads_keep_no_block_per_key() {
     assert!(growth < 130, "{growth} MiB");
 }
 
-/// The values have 240 MB.
-#[test]
-#[ignore = "slow"]
-fn leader_drops_values_above_the_budget() {
-    let spec = Spec::default().with("--replicas 1 --cache 8MiB --request-memory 16MiB");
-    let mut cluster = Cluster::start_ready(1, &spec.with("--storage file --script-timeout 60s"));
-    let server = cluster.members[0].program();
+const SMALL_BUDGETS: &str = "--cache 8MiB --request-memory 16MiB --script-timeout 60s";
+
+/// A script and a transaction read 240 MB and then write.
+fn read_above_the_budget(server: &ServerProcess) {
     let mut client = server.connect();
-    for number in 0..2_400 {
-        client.cmd(&format!("SETRANGE {{a}}{number} 99999 v"));
+    let keys: Vec<_> = (0..2_400).map(|it| format!("{{a}}{it}")).collect();
+    for keys in keys.chunks(8) {
+        client.pipeline(keys.iter().map(|key| format!("SETRANGE {key} 99999 v")));
     }
     let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).unwrap();
     let before = peak();
-    let script = "local sum = 0 for i = 0, 4799 do \
-                  sum = sum + redis.call('strlen', KEYS[1] .. i % 2400) end return sum";
-    assert_eq!(client.call(&["EVAL", script, "1", "{a}"]), Value::Integer(480_000_000));
+    let script = "local sum = 0 for i = 0, 2499 do \
+                  sum = sum + redis.call('strlen', KEYS[1] .. i % 2400) end \
+                  return sum + redis.call('setrange', KEYS[1], 3999999, 'v')";
+    assert_eq!(client.call(&["EVAL", script, "1", "{a}"]), Value::Integer(254_000_000));
+    let reads: Vec<_> = keys.iter().map(|key| ["STRLEN", key]).collect();
+    let mut requests: Vec<_> = reads.iter().map(|it| &it[..]).collect();
+    requests.push(&["SETRANGE", "{a}0", "0", "v"]);
+    assert_eq!(client.exec(&requests), Some(vec![Value::Integer(100_000); requests.len()]));
     let growth = peak().saturating_sub(before) >> 20;
-    assert!(growth < 120, "{growth} MiB");
+    assert!(growth < 150, "{growth} MiB");
+}
+
+#[test]
+#[ignore = "slow"]
+fn transaction_drops_values_above_the_budget() {
+    let (_directory, data) = temp_path("data");
+    read_above_the_budget(&ServerProcess::on_disk(&data, &format!("--cores 1 {SMALL_BUDGETS}")));
+}
+
+#[test]
+#[ignore = "slow"]
+fn leader_drops_values_above_the_budget() {
+    let spec = Spec::default().with("--replicas 1 --storage file").with(SMALL_BUDGETS);
+    read_above_the_budget(Cluster::start_ready(1, &spec).members[0].program());
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.

@@ -75,8 +75,9 @@ fn memory_budget_is_named_and_adjustable() {
     let node = Node::start_with(SHAPES[1], &[("request_memory", "1MiB")]);
     let mut client = node.connect();
     client.cmd("SADD set member");
-    let requests: [&[&str]; 3] = [
+    let requests: [&[&str]; 4] = [
         &["SRANDMEMBER", "set", "-50000"],
+        &["EVAL", "for i = 1, 1000 do redis.call('EXISTS', ('k'):rep(2000) .. i) end", "0"],
         &["EVAL", "return #string.rep('x', 2e6)", "0"],
         &["EVAL", "for i = 1, 20 do redis.call('SETRANGE', i, 1e5, 'x') end", "0"],
     ];

@@ -40,13 +40,19 @@ pub struct WorkingLimits {
     pub allowance_bytes: usize,
     /// What all requests of the node share.
     pub pool_bytes: usize,
+    /// What a task keeps of the values that it has read.
+    pub read_bytes: usize,
 }
 
 impl WorkingLimits {
     /// Returns the sizes for a node with `core_count` cores, on which a single request may use
     /// `request_bytes`.
     pub const fn new(request_bytes: usize, core_count: usize) -> Self {
-        Self { allowance_bytes: 128 << 10, pool_bytes: request_bytes / 32 + core_count * (4 << 20) }
+        Self {
+            allowance_bytes: 128 << 10,
+            pool_bytes: request_bytes / 32 + core_count * (4 << 20),
+            read_bytes: request_bytes,
+        }
     }
 }
 
@@ -240,6 +246,11 @@ impl Grant {
         }
     }
 
+    /// Returns the memory of the request's copies of records.
+    pub(crate) const fn copied_bytes(&self) -> usize {
+        self.charges.copies
+    }
+
     /// Charges for a copy of a record, which [`Grant::cover`] has accepted.
     pub(crate) fn add_copy(&mut self, bytes: usize) {
         self.charges.copies += bytes;
@@ -257,7 +268,7 @@ impl Grant {
 
     #[cold]
     fn borrow(&mut self, lacking_bytes: usize, on_shortage: OnShortage, budget: &WorkBudget) {
-        let WorkingLimits { allowance_bytes, pool_bytes } = budget.limits().get().working;
+        let WorkingLimits { allowance_bytes, pool_bytes, .. } = budget.limits().get().working;
         // The units grow, so that a large request takes the lock only a few times.
         let bytes = lacking_bytes
             .max(self.pooled_bytes / 4)
@@ -315,7 +326,8 @@ mod tests {
 
     fn budget() -> WorkBudget {
         let budget = WorkBudget::new(Rc::new(ManualClock::default()));
-        let working = WorkingLimits { allowance_bytes: 10, pool_bytes: 100 };
+        let working =
+            WorkingLimits { allowance_bytes: 10, pool_bytes: 100, read_bytes: usize::MAX };
         budget.limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
         budget
     }

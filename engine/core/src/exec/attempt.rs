@@ -34,7 +34,7 @@ use crate::reply_to::PartOutcome;
 use crate::root::Id;
 use crate::shard::view::stepped_batch::SteppedBatch;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
-use crate::shard::view::task_reads::{Exchange, Read, Usage, value_bytes};
+use crate::shard::view::task_reads::{Exchange, Read, Usage};
 use crate::shard::{Key, Role, Shards, View};
 
 /// A step validates at least this many reads, however short the time slice is.
@@ -100,8 +100,6 @@ struct Execution {
     output: Option<Result<Output<Answer>>>,
     /// The records that were read, except for current pages, with their versions if they had values.
     reads: Vec<(Read, Option<Version>)>,
-    /// The size of the values of keys that the task holds.
-    copied_bytes: usize,
     /// The position among the used keys of the first that was not current.
     fetch_start: usize,
     validation: Validation,
@@ -357,7 +355,6 @@ impl Execution {
             grant: Grant::default(),
             output: None,
             reads: Vec::new(),
-            copied_bytes: 0,
             fetch_start: 0,
             validation: Validation::default(),
             division: None,
@@ -383,7 +380,9 @@ impl Execution {
     /// Runs a step. Returns true if the result can be committed, and false if the task must start
     /// over. Fails with [`Error::Busy`] until then.
     fn advance(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
-        Ok(self.prepare(view, is_strict)? && self.is_unchanged(view)?)
+        Ok(self.prepare(view, is_strict)?
+            && self.is_unchanged(view)?
+            && !self.task.exchange().is_stale)
     }
 
     /// Like [`Execution::advance`], without the last step of the validation.
@@ -467,19 +466,7 @@ impl Execution {
                     let version = record.as_ref().map(|it| it.version);
                     self.reads.push((Read::new(read.key(), Usage::Version), version));
                 }
-                if !is_hidden(&read.key) {
-                    self.copied_bytes += value_bytes(&found);
-                }
                 self.task.supply(read, found);
-                if self.copied_bytes > view.request_bytes_max() {
-                    // It has only read ahead, and asks for the other values again when it needs them.
-                    for read in
-                        wanted.iter_mut().chain(&mut waiting).filter(|it| !is_hidden(&it.key))
-                    {
-                        *read = Read::new(read.key(), read.usage.max(Usage::Touch));
-                    }
-                    (self.copied_bytes, self.task.exchange().is_over_budget) = (0, true);
-                }
             }
             view.budget().add(PART_WORK / 4);
             if view.store().is_read_batch_full() || (waiting.is_empty() && view.budget().is_spent())

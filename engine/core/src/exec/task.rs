@@ -126,6 +126,9 @@ impl<T: 'static> Task<T> {
             return Step::Starved;
         }
         grant.stop_waiting();
+        if let Err(error) = view.check_transaction_bytes(self.link.key_bytes.get()) {
+            return Step::Done(Err(error));
+        }
         let TaskPool { limits, long_count, .. } = &view.tasks;
         if self.work >= limits.permit_work && self.permit.is_none() {
             if Rc::strong_count(long_count) > limits.permit_count && !grant.has_priority() {

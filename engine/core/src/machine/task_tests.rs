@@ -119,7 +119,8 @@ fn tasks_wait_while_others_hold_much_memory() {
         "local\ts='v';for\ti=1,19\tdo\ts=s..s\tend;",
     ] {
         let mut pair = Pair::new(None);
-        let working = WorkingLimits { allowance_bytes: 20_000, pool_bytes: 0 };
+        let working =
+            WorkingLimits { allowance_bytes: 20_000, pool_bytes: 0, read_bytes: usize::MAX };
         pair.cores[0].budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
         // The key on the other core keeps each script from completing in one step.
         let script = format!("EVAL {source}redis.call('get','{{a}}'..KEYS[1]) 1");
@@ -133,7 +134,7 @@ fn tasks_wait_while_others_hold_much_memory() {
 #[test]
 fn exclusive_transaction_passes_the_tasks_it_stops() {
     let mut pair = Pair::new(None);
-    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0 };
+    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0, read_bytes: usize::MAX };
     for core in &mut pair.cores {
         core.budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
         for view in core.shards.views() {
@@ -173,6 +174,29 @@ fn script_sees_one_time_for_expiry() {
     assert_eq!(pair.replies[102], ":1");
 }
 
+/// The key is removed without a lock, as by eviction, at each point of the script.
+#[test]
+fn dropped_value_is_read_repeatably() {
+    for removed_at in 0..30 {
+        let mut pair = Pair::new(None);
+        pair.send_all(&["SET a v", "SET b v"]);
+        pair.run_until_idle();
+        for core in &pair.cores {
+            let working = WorkingLimits { read_bytes: 0, ..RequestLimits::DEFAULT.working };
+            core.budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
+        }
+        let reads = ["a", "b", "a", "b", "a"].map(|it| format!("redis.call('strlen','{it}')"));
+        pair.exec(&[&format!("EVAL return\t{} 0", reads.join(".."))]);
+        (0..removed_at).for_each(|id| _ = pair.run_iteration(id % 2));
+        let view = pair.cores[1].shards.views().next().unwrap();
+        view.remove(view.key(b"a")).unwrap();
+        pair.run_until_idle();
+        let reply = &*pair.replies[2];
+        assert!(matches!(reply, "*1 $5 11111" | "*1 $5 01010"), "{reply}");
+    }
+    assert!(probe_count("a transaction starts over") > 0);
+}
+
 /// Runs core 0 alone for these seconds. Returns what its oldest request waits for, if it seems deadlocked.
 fn deadlock_after(pair: &mut Pair, seconds: std::ops::Range<u64>) -> Option<Awaited> {
     for second in seconds {
@@ -196,7 +220,7 @@ fn wait_for_a_lock_is_reported() {
 #[test]
 fn wait_for_memory_is_reported() {
     let mut pair = Pair::new(None);
-    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0 };
+    let working = WorkingLimits { allowance_bytes: 1, pool_bytes: 0, read_bytes: usize::MAX };
     pair.cores[0].budget().limits().set(RequestLimits { working, ..RequestLimits::DEFAULT });
     let mut holder = Grant::default();
     assert!(holder.cover(100, OnShortage::Wait, pair.cores[0].budget()));

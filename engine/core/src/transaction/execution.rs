@@ -166,8 +166,8 @@ pub(crate) struct Execution {
     /// The latest times at which a key was copied, and at which one may have changed.
     copied_at: WallTime,
     changed_at: WallTime,
-    /// True if it has started over because of expiry. Its cores then make no other writes, and their
-    /// time for expiry stands still, so that this cannot happen again.
+    /// True if it has started over because of expiry or eviction. Its cores then make no other writes,
+    /// and their time for expiry stands still, so that this cannot happen again.
     pub(crate) stops_time: bool,
 }
 
@@ -414,8 +414,6 @@ impl Execution {
                     self.participant(core).found.push((read, found));
                 }
             }
-            shard.check_transaction_bytes(self.found_bytes)?;
-
             shard.budget().add(PART_WORK);
             // Requesting a record is cheap, whereas each further step waits for the disk again.
             let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
@@ -471,7 +469,13 @@ impl Execution {
             self.stops_time = true;
             return Ok(Next::Restart);
         }
-        match task.step(shards.by_token(token), &mut self.grant) {
+        let step = task.step(shards.by_token(token), &mut self.grant);
+        // Eviction takes no locks, but ends when the writes do.
+        if task.exchange().is_stale {
+            self.stops_time = true;
+            return Ok(Next::Restart);
+        }
+        match step {
             Step::Paused => Err(shards.store(token).pause().into()),
             Step::Starved => Err(shards.store(token).wait_for_capacity().into()),
             Step::Waiting => self.request(task, shards),

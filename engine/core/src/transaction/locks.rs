@@ -6,7 +6,7 @@
 //! A transaction that lists keys also *freezes* their range, which locks it against all writes.
 //!
 //! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
-//! record had been removed afterwards.
+//! record had been removed afterwards, or starts over if it must read the value again.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;

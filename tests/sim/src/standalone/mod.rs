@@ -93,6 +93,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "crashes on a full disk",
         "probe: a task waits for a permit",
         "probe: a request waits for memory",
+        "probe: a task drops its values",
         "probe: a transaction votes in order",
         "probe: a transaction waits for disk space",
         "probe: a transaction is condemned",

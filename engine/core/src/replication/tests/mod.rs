@@ -279,7 +279,7 @@ fn reads_of_large_values_are_not_refused() {
 #[test]
 fn batches_of_large_values_wait_for_memory() {
     let mut trio = Trio::new();
-    let working = WorkingLimits { allowance_bytes: 100_000, pool_bytes: 0 };
+    let working = WorkingLimits { allowance_bytes: 100_000, pool_bytes: 0, read_bytes: usize::MAX };
     for core in &trio.cores {
         core.budget().limits().update(|limits| RequestLimits { working, ..limits });
     }

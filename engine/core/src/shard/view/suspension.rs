@@ -97,7 +97,7 @@ impl View {
     pub(crate) fn for_task(&mut self, link: Rc<Link>, isolation: Isolation) -> Box<Self> {
         let shard = &self.source.store().shard;
         let source = Source::Copies(Copies {
-            reads: TaskReads::new(link),
+            reads: TaskReads::new(link, self.budget.limits().get().working.read_bytes),
             isolation,
             may_wait: shard.has_log || matches!(isolation, Isolation::Locks | Isolation::Remote(_)),
             home: shard.range.first(),
@@ -238,7 +238,7 @@ impl View {
     ) -> Result<()> {
         let Source::Copies(task) = &mut self.source else { return self.load_for_batch(keys) };
         let lacking = coroutine::paced(keys).filter(|(key, it)| !task.reads.has_copy(key, *it));
-        let reads = lacking.map(|(key, usage)| Read::new(Key::new(&self.token_key, key), usage));
+        let reads = lacking.map(|(key, usage)| Read::ahead(Key::new(&self.token_key, key), usage));
         let reads = reads.collect();
         task.reads.fetch(reads);
         Ok(())

@@ -1,10 +1,11 @@
 //! The reads of a task. It asks its driver for records, and pauses until it has copies.
 //!
-//! The copies of keys are kept to the end, so reads are repeatable. Only a task whose reads are
-//! validated drops their values, whenever those exceed its budget. Of the hidden records, only
-//! recent copies are kept, so a task can search a collection that is larger than memory.
+//! A task can read more than fits into memory. It keeps the version of each key to the end, but drops
+//! the values whenever they exceed its budget. Reads are still repeatable: if a value that is read
+//! again has changed, the task starts over. Of the hidden records, only recent copies are kept.
 
 use std::cell::{Cell, RefCell};
+use std::collections::hash_map::Entry;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ pub(crate) struct Read {
     pub(crate) key: Vec<u8>,
     pub(crate) token: Token,
     pub(crate) usage: Usage,
+    /// True if the value may be omitted, because the task only reads ahead.
+    is_ahead: bool,
     /// The size of the record on disk, once it is known. A store may have to read to tell it again.
     stored_bytes: usize,
 }
@@ -69,7 +72,12 @@ impl From<Record<'_>> for OwnedRecord {
 
 impl Read {
     pub(crate) fn new(key: Key<'_>, usage: Usage) -> Self {
-        Self { key: key.bytes.to_vec(), token: key.token, usage, stored_bytes: 0 }
+        Self { key: key.bytes.to_vec(), token: key.token, usage, is_ahead: false, stored_bytes: 0 }
+    }
+
+    /// Returns a read of a key whose value the task can request again when it needs it.
+    pub(crate) fn ahead(key: Key<'_>, usage: Usage) -> Self {
+        Self { is_ahead: true, ..Self::new(key, usage) }
     }
 
     pub(crate) fn key(&self) -> Key<'_> {
@@ -86,6 +94,9 @@ impl Read {
         on_shortage: OnShortage,
         loading_bytes: &mut usize,
     ) -> Option<Found> {
+        if self.is_ahead && grant.copied_bytes() > view.budget().limits().get().working.read_bytes {
+            (self.usage, self.stored_bytes) = (self.usage.max(Usage::Touch), 0);
+        }
         let overhead_bytes = COPY_OVERHEAD_BYTES + self.key.len();
         let needs_value = self.usage <= Usage::Value;
         // Loading a value is wasted if it cannot be kept. Pages are small.
@@ -153,7 +164,7 @@ pub(crate) fn copy_bytes(read: &Read, found: &Found) -> usize {
     COPY_OVERHEAD_BYTES + read.key.len() + value_bytes(found)
 }
 
-pub(crate) fn value_bytes(found: &Found) -> usize {
+fn value_bytes(found: &Found) -> usize {
     found.iter().flatten().map(|it| it.value.len()).sum()
 }
 
@@ -177,8 +188,8 @@ pub(crate) struct Exchange {
     pub(crate) query: Option<Query>,
     /// A page that a leader should fetch from other replicas first.
     pub(crate) bad_page: Option<PageKey>,
-    /// True if the task must drop the values of its keys before it asks for more.
-    pub(crate) is_over_budget: bool,
+    /// True if the task must start over, because a key has changed between two reads.
+    pub(crate) is_stale: bool,
 }
 
 /// The state that a task shares with its driver.
@@ -189,6 +200,8 @@ pub(crate) struct Link {
     pub(crate) work: Cell<usize>,
     /// The CPU time of the completed steps.
     pub(crate) cpu_time: Cell<Duration>,
+    /// The memory of the copies of keys, without their values.
+    pub(crate) key_bytes: Cell<usize>,
     /// True if the result is no longer wanted. All further reads fail.
     pub(crate) is_cancelled: Cell<bool>,
 }
@@ -224,8 +237,9 @@ pub(crate) struct TaskReads {
     pub(crate) link: Rc<Link>,
     /// The copies of keys, and the newer and the older generation of hidden records.
     copies: [FxHashMap<Vec<u8>, RecordCopy>; 3],
-    /// The memory of the copies of keys.
-    pub(crate) key_bytes: usize,
+    /// The size of the values of keys, and that above which they are dropped.
+    value_bytes: usize,
+    value_bytes_max: usize,
     generation_bytes: usize,
     older_generation_bytes: usize,
     /// If set, collects the reads that have no copy. They fail with [`Error::Busy`].
@@ -233,11 +247,12 @@ pub(crate) struct TaskReads {
 }
 
 impl TaskReads {
-    pub(crate) fn new(link: Rc<Link>) -> Self {
+    pub(crate) fn new(link: Rc<Link>, value_bytes_max: usize) -> Self {
         Self {
             link,
             copies: Default::default(),
-            key_bytes: 0,
+            value_bytes: 0,
+            value_bytes_max,
             generation_bytes: 0,
             older_generation_bytes: 0,
             deferred: None,
@@ -305,8 +320,8 @@ impl TaskReads {
             working_memory::release_copies(self.older_generation_bytes);
             self.older_generation_bytes = std::mem::take(&mut self.generation_bytes);
         }
-        let is_over_budget = std::mem::take(&mut self.link.exchange.borrow_mut().is_over_budget);
-        if is_over_budget {
+        let adds_value = |it: &Read| it.usage <= Usage::Value && !is_hidden(&it.key);
+        if self.value_bytes > self.value_bytes_max && reads.iter().any(adds_value) {
             self.drop_values();
         }
         sort_reads(&mut reads);
@@ -320,28 +335,47 @@ impl TaskReads {
     fn drop_values(&mut self) {
         for copy in coroutine::paced(self.copies[0].values_mut()) {
             if let Ok(Some(record)) = &mut copy.found {
-                let bytes = std::mem::take(&mut record.value).len();
-                copy.usage = copy.usage.max(Usage::Touch);
-                self.key_bytes -= bytes;
-                working_memory::release_copies(bytes);
+                (record.value, copy.usage) = (Bytes::new(), Usage::Touch);
             }
         }
+        gridkv_cluster::probe!(true, "a task drops its values");
+        working_memory::release_copies(std::mem::take(&mut self.value_bytes));
     }
 
     /// Stores the copies that the driver has supplied.
     pub(crate) fn take_found(&mut self) {
         let found = std::mem::take(&mut self.link.exchange.borrow_mut().found);
         for (read, found) in coroutine::paced(found) {
-            let is_hidden = is_hidden(&read.key);
-            let bytes = if is_hidden { &mut self.generation_bytes } else { &mut self.key_bytes };
-            *bytes += copy_bytes(&read, &found);
             let usage = match read.usage {
                 Usage::Overwrite => Usage::Overwrite,
                 Usage::Touch | Usage::Version if matches!(found, Ok(Some(_))) => Usage::Touch,
                 _ => Usage::Access,
             };
-            self.copies[usize::from(is_hidden)].insert(read.key, RecordCopy { found, usage });
+            if is_hidden(&read.key) {
+                self.generation_bytes += copy_bytes(&read, &found);
+                self.copies[1].insert(read.key, RecordCopy { found, usage });
+            } else {
+                self.insert_key(read.key, RecordCopy { found, usage });
+            }
         }
+    }
+
+    fn insert_key(&mut self, key: Vec<u8>, mut copy: RecordCopy) {
+        let key_bytes = COPY_OVERHEAD_BYTES + key.len();
+        self.value_bytes += value_bytes(&copy.found);
+        let entry = self.copies[0].entry(key);
+        if let Entry::Occupied(earlier) = &entry {
+            working_memory::release_copies(key_bytes);
+            if let (Ok(Some(earlier)), Ok(later)) = (&earlier.get().found, &copy.found)
+                && later.as_ref().is_none_or(|it| it.version != earlier.version)
+            {
+                self.link.exchange.borrow_mut().is_stale = true;
+                copy.found = Err(Error::Closed);
+            }
+        } else {
+            self.link.key_bytes.update(|bytes| bytes + key_bytes);
+        }
+        entry.insert_entry(copy);
     }
 
     /// Frees the copies in steps.

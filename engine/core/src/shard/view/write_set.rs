@@ -419,10 +419,10 @@ impl View {
         Quota::new(self.request_bytes_max())
     }
 
-    /// Checks that a transaction may hold `bytes` of values, in addition to its copies of keys.
+    /// Checks that a transaction may hold `bytes` of values, in addition to the keys that it has read.
     #[inline]
     pub(crate) fn check_transaction_bytes(&self, bytes: usize) -> Result<()> {
-        let bytes = bytes.saturating_add(self.task().map_or(0, |it| it.reads.key_bytes));
+        let bytes = bytes.saturating_add(self.task().map_or(0, |it| it.reads.link.key_bytes.get()));
         let max_bytes = self.request_bytes_max();
         if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }) }
     }
@@ -455,7 +455,7 @@ impl View {
         }
         let is_in_batch = self.is_in_batch();
         let version = if is_in_batch { self.batch.version } else { self.next_version() };
-        let copied_bytes = self.task().map_or(0, |it| it.reads.key_bytes);
+        let copied_bytes = self.task().map_or(0, |it| it.reads.link.key_bytes.get());
         let bytes_max = self.request_bytes_max().saturating_sub(copied_bytes);
         let mut writes = self.suspend_write_set();
         let is_edited = writes.edit(key, (len, edits), (version, self.role), bytes_max);

@@ -46,11 +46,14 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
     // Reading records sequentially would take several iterations each and exceed this bound.
     let iteration_count = if kind == "scan" { 400 + 4 * key_count } else { 200 + key_count };
+    // A request that may keep no values cannot read ahead.
+    let mut limits = node.cores.iter().flatten().map(|it| it.budget().limits().get().working);
+    let sequential_count = if limits.any(|it| it.read_bytes == 0) { key_count } else { 0 };
     let bounds = [
-        ("reads", 30 + 2 * key_count),
-        ("lookups", 3 * key_count),
-        ("iterations", core_count * iteration_count),
-        ("batches", 3 * core_count),
+        ("reads", 30 + 2 * key_count + sequential_count),
+        ("lookups", 3 * key_count + 2 * sequential_count),
+        ("iterations", core_count * (iteration_count + 12 * sequential_count)),
+        ("batches", 3 * core_count + 3 * sequential_count),
     ];
     for (((name, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
         let cost = (after - before) / client_count as u64;
