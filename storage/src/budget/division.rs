@@ -14,6 +14,8 @@ pub(super) struct Claim {
     pub(super) used_bytes: u64,
     /// The part that it cannot free by evicting.
     pub(super) fixed_bytes: u64,
+    /// The part of that which its policy exempts. Shards that compete get equal parts on top of it.
+    pub(super) exempt_bytes: u64,
     /// With less than this, it rejects writes.
     pub(super) needed_bytes: u64,
     /// With less than this, it evicts.
@@ -64,9 +66,13 @@ pub(super) fn divide(total_bytes: u64, claims: &[Claim]) -> Vec<u64> {
         Urgency::Active | Urgency::Idle => claim.wanted_bytes,
     };
     for urgency in [Urgency::Essential, Urgency::Active, Urgency::Idle] {
+        let is_essential = matches!(urgency, Urgency::Essential);
         let raise_to = |level: u64| {
             let claims = parts.iter().zip(claims);
-            claims.map(move |(part, claim)| demand_of(claim, urgency).min(level).max(*part))
+            claims.map(move |(part, claim)| {
+                let base = if is_essential { 0 } else { claim.exempt_bytes };
+                demand_of(claim, urgency).min(base.saturating_add(level)).max(*part)
+            })
         };
         let level = highest(total_bytes, |level| raise_to(level).sum::<u64>() <= total_bytes);
         parts = raise_to(level).collect();

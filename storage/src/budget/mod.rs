@@ -314,6 +314,9 @@ impl Lease {
             // The write may replace as much as it adds.
             self.renew_at = Instant::ZERO;
         }
+        // An index that evicts may fill three quarters of its limit.
+        let is_scaled = self.is_on_disk && self.limits.eviction != Eviction::Refuse;
+        let write_bytes = if is_scaled { write_bytes.div_ceil(3) * 4 } else { write_bytes };
         let claim = self.record_claim(store, total_bytes, write_bytes);
         // A store sizes its buffers and its access history by its limit, and gives at most half of it
         // to its cache.
@@ -372,6 +375,7 @@ impl Lease {
             total_bytes,
             used_bytes,
             fixed_bytes,
+            exempt_bytes: fixed_bytes,
             needed_bytes: fixed_bytes + write_bytes + self.credit_bytes,
             wanted_bytes: used_bytes + write_bytes + self.credit_bytes,
             access_count: self.accesses.count,
@@ -438,6 +442,7 @@ impl Lease {
             total_bytes: self.limits.cache_bytes.unwrap_or(0),
             used_bytes,
             fixed_bytes: 0,
+            exempt_bytes: 0,
             needed_bytes: 0,
             wanted_bytes: used_bytes + used_bytes / 8 + share / UNIT_DIVISOR,
             access_count: self.accesses.count,

@@ -108,6 +108,20 @@ fn borrowed_memory_returns_by_eviction() {
 }
 
 #[test]
+fn persistent_keys_leave_their_shard_a_cache() {
+    let mut node = Node::new(Eviction::VolatileLru);
+    assert!((0..1_000).all(|_| node.write(0, 4_000)));
+    for number in 0..3_000 {
+        assert!(node.write_expiring(number % 2, 4_000, Some(WallTime::from_millis(1 << 40))));
+        if number % 8 == 0 {
+            node.tick();
+        }
+    }
+    let [a, b] = [0, 1].map(|shard| node.shards[shard].1.stats().expiring_bytes);
+    assert!(a.abs_diff(b) < b / 4, "{a} and {b}");
+}
+
+#[test]
 fn restart_evicts_nothing_from_a_large_shard() {
     let mut node = Node::new(Eviction::Lru);
     assert!((0..200).all(|_| node.write(0, 20_000)));

@@ -112,8 +112,9 @@ impl<D: Disk> FileStorage<D> {
         needed_bytes: u64,
         max_bytes: u64,
     ) -> Result<(), Error> {
-        let can_evict =
-            self.candidate_count() > 0 && needed_bytes <= max_bytes / 2 && !self.evictor.has_failed;
+        let can_evict = self.candidate_count() > 0
+            && needed_bytes <= max_bytes / 4 * 3
+            && !self.evictor.has_failed;
         let bytes = self.key_bytes() + needed_bytes;
         match self.tombstones {
             _ if self.evictor.setting.is_some() && bytes <= max_bytes => Ok(()),
@@ -158,7 +159,12 @@ impl<D: Disk> FileStorage<D> {
         let fits = self.memory_bytes_max.is_none_or(|max_bytes| bytes <= max_bytes);
         if fits || excess_count == 0 || self.evictor.has_failed {
             self.evictor.needed_bytes = 0;
-            self.evictor.waiters.drain(..).for_each(|ticket| self.reads.set_ready(ticket, Ok(())));
+            // A round makes room for only a few, so waking all would take quadratic time.
+            let count = self.evictor.waiters.len().min(ROUND_LEN_MAX as usize);
+            self.evictor
+                .waiters
+                .drain(..count)
+                .for_each(|ticket| self.reads.set_ready(ticket, Ok(())));
         }
         let is_needed = excess_count > 0 && !self.evictor.urgent_sweep.has_progressed();
         if is_needed && self.evictor.resume_at <= self.log.now() {
