@@ -250,7 +250,7 @@ pub trait Records {
     /// Starts reading the record of a key after a lookup returned [`Lookup::OnDisk`] or
     /// [`Lookup::Unknown`]. From the time the ticket is ready until it is released, lookups of the
     /// key are served from memory. They may return [`Lookup::OnDisk`] instead if the record was
-    /// relocated during the read, or if it was unknown and its value is long. Another load then follows.
+    /// relocated during the read, or if it was unknown and its value was omitted. Another load then follows.
     fn load(&mut self, token: Token, key: &[u8]) -> Ticket {
         self.load_all(&[(token, key)])
     }

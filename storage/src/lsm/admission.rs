@@ -5,7 +5,7 @@ use gridkv_cluster::{Mutation, Token, WallTime};
 
 use super::loads::LoadKey;
 use super::threads::DELETION_FREE_BYTES_MIN;
-use super::{LsmStorage, RESIDENT_BYTES_MAX, RESIDENT_DIVISOR, SHORT_VALUE_BYTES_MAX};
+use super::{LsmStorage, RESIDENT_BYTES_MAX, RESIDENT_DIVISOR};
 use crate::backend::{Error, Reservation};
 use crate::memory::check_size;
 
@@ -48,7 +48,7 @@ impl LsmStorage {
             }
         }
         if !unknown.is_empty() {
-            return Err(Error::Busy(self.read_all(unknown, SHORT_VALUE_BYTES_MAX)));
+            return Err(Error::Busy(self.read_first(unknown, false)));
         }
         Ok(())
     }

@@ -20,7 +20,8 @@ use super::threads::{
     ReadRequest,
 };
 use super::{
-    LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, SHORT_VALUE_BYTES_MAX, Sample, cache_entry,
+    LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, RESIDENT_BYTES_MAX, SHORT_VALUE_BYTES_MAX,
+    Sample, cache_entry,
 };
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
@@ -180,7 +181,7 @@ impl Records for LsmStorage {
         let are_pages = keys.iter().all(|(_, key)| is_hidden(key));
         let count = if are_pages { LOADED_PAGE_COUNT_MAX } else { LOADED_COUNT_MAX };
         let keys = keys.iter().take(count).map(|(token, key)| (*token, Box::from(*key)));
-        self.read_all(keys.collect(), SHORT_VALUE_BYTES_MAX)
+        self.read_first(keys.collect(), are_pages)
     }
 
     fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
@@ -514,6 +515,14 @@ impl LsmStorage {
             self.readers.send(request, &self.trees, &self.replies);
         }
         ticket
+    }
+
+    /// Like [`Self::read_all`], with the short values unless they might take too much memory. A batch
+    /// keeps all its keys in memory until it is applied, but needs none of their values.
+    pub(super) fn read_first(&mut self, keys: Vec<LoadKey>, are_pages: bool) -> Ticket {
+        let has_room = self.resident.bytes() < RESIDENT_BYTES_MAX / 2
+            && (are_pages || keys.len() <= LOADED_COUNT_MAX);
+        self.read_all(keys, if has_room { SHORT_VALUE_BYTES_MAX } else { 0 })
     }
 
     /// Handles the completion of a record read, pinning the key for the tickets that wait for it.

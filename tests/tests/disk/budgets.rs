@@ -47,39 +47,65 @@ fn cold_reads_keep_no_block_per_key() {
 
 const SMALL_BUDGETS: &str = "--cache 8MiB --request-memory 16MiB --script-timeout 60s";
 
-/// A script and a transaction read 240 MB and then write.
-fn read_above_the_budget(server: &ServerProcess) {
-    let mut client = server.connect();
-    let keys: Vec<_> = (0..2_400).map(|it| format!("{{a}}{it}")).collect();
-    for keys in keys.chunks(8) {
-        client.pipeline(keys.iter().map(|key| format!("SETRANGE {key} 99999 v")));
+/// Each request uses 160 MB of values, which are too short to be loaded one at a time.
+fn use_more_than_the_budget(server: &ServerProcess) {
+    let (mut client, value) = (server.connect(), "v".repeat(50_000));
+    let keys: Vec<_> = (0..3_200).map(|it| format!("{{a}}{it}")).collect();
+    for keys in keys.chunks(16) {
+        client.pipeline(keys.iter().map(|key| format!("SETRANGE {key} 49999 v")));
     }
-    let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).unwrap();
-    let before = peak();
-    let script = "local sum = 0 for i = 0, 2499 do \
-                  sum = sum + redis.call('strlen', KEYS[1] .. i % 2400) end \
-                  return sum + redis.call('setrange', KEYS[1], 3999999, 'v')";
-    assert_eq!(client.call(&["EVAL", script, "1", "{a}"]), Value::Integer(254_000_000));
-    let reads: Vec<_> = keys.iter().map(|key| ["STRLEN", key]).collect();
-    let mut requests: Vec<_> = reads.iter().map(|it| &it[..]).collect();
-    requests.push(&["SETRANGE", "{a}0", "0", "v"]);
-    assert_eq!(client.exec(&requests), Some(vec![Value::Integer(100_000); requests.len()]));
-    let growth = peak().saturating_sub(before) >> 20;
-    assert!(growth < 150, "{growth} MiB");
+    let (fields, value) = (&keys[..160], value.repeat(20));
+    fields.iter().for_each(|field| _ = client.call(&["HSET", "hash", field, &value]));
+    let (all, fields) = (keys.join(" "), fields.join(" "));
+    let script = "for i = 0, 3299 do redis.call('strlen', KEYS[1] .. i % 3200) end \
+                  return redis.call('setrange', KEYS[1], 3999999, 'v')";
+    let reads = keys.iter().map(|key| format!("STRLEN {key}\n")).collect::<Vec<_>>().concat();
+    for (lines, expected) in [
+        (format!("EVAL {} 1 {{a}}", script.replace(' ', "\t")), "4000000"),
+        (format!("MULTI\n{reads}SETRANGE {{a}}0 0 v\nEXEC"), &*["50000"; 3_201].join(" ")),
+        (format!("EXISTS {all}"), "3200"),
+        (format!("MGET {all}"), "OOM"),
+        (format!("DEL {all}"), "3200"),
+        (format!("HMGET hash {fields}"), "OOM"),
+        (format!("HEXPIRE hash 1000 FIELDS 160 {fields}"), "OOM"),
+        (format!("HDEL hash {fields}"), "160"),
+    ] {
+        let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).expect("it runs");
+        let before = peak();
+        lines.lines().for_each(|line| client.send(&line.split(' ').collect::<Vec<_>>()));
+        let reply = lines.lines().fold(String::new(), |_, _| client.reply_text());
+        assert!(reply.contains(expected), "{lines:.20}: {reply:.100}");
+        let growth = peak().saturating_sub(before) >> 20;
+        assert!(growth < 100, "{lines:.20}: {growth} MiB");
+    }
 }
 
 #[test]
 #[ignore = "slow"]
 fn transaction_drops_values_above_the_budget() {
     let (_directory, data) = temp_path("data");
-    read_above_the_budget(&ServerProcess::on_disk(&data, &format!("--cores 1 {SMALL_BUDGETS}")));
+    use_more_than_the_budget(&ServerProcess::on_disk(&data, &format!("--cores 1 {SMALL_BUDGETS}")));
 }
 
 #[test]
 #[ignore = "slow"]
 fn leader_drops_values_above_the_budget() {
     let spec = Spec::default().with("--replicas 1 --storage file").with(SMALL_BUDGETS);
-    read_above_the_budget(Cluster::start_ready(1, &spec).members[0].program());
+    use_more_than_the_budget(Cluster::start_ready(1, &spec).members[0].program());
+}
+
+/// A request that waits for memory must not load its element at each retry.
+#[test]
+#[ignore = "slow"]
+fn waiting_requests_read_their_elements_once() {
+    let (_directory, data) = temp_path("data");
+    let server = ServerProcess::on_disk(&data, "--cores 1 --cache 1MiB --request-memory 16MiB");
+    let (mut client, value) = (server.connect(), "v".repeat(500_000));
+    (0..BURST_CLIENT_COUNT).for_each(|it| _ = client.call(&["RPUSH", &it.to_string(), &value]));
+    let before = server.metric("gridkv_wal_reads_total");
+    burst(&server, &["LINDEX $ 0"], &bulk(&value));
+    let count = server.metric("gridkv_wal_reads_total") - before;
+    assert!(count <= 4 * BURST_CLIENT_COUNT as u64, "{count} reads");
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.

@@ -34,7 +34,7 @@ use crate::reply_to::PartOutcome;
 use crate::root::Id;
 use crate::shard::view::stepped_batch::SteppedBatch;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
-use crate::shard::view::task_reads::{Exchange, Read, Usage};
+use crate::shard::view::task_reads::{Exchange, LOADING_BYTES_MAX, Read, Usage};
 use crate::shard::{Key, Role, Shards, View};
 
 /// A step validates at least this many reads, however short the time slice is.
@@ -469,7 +469,9 @@ impl Execution {
                 self.task.supply(read, found);
             }
             view.budget().add(PART_WORK / 4);
-            if view.store().is_read_batch_full() || (waiting.is_empty() && view.budget().is_spent())
+            if loading_bytes >= LOADING_BYTES_MAX
+                || view.store().is_read_batch_full()
+                || (waiting.is_empty() && view.budget().is_spent())
             {
                 break;
             }

@@ -25,6 +25,8 @@ use crate::wait::{DurablePoint, Wait, Waits};
 /// Maximum number of keys that a call may wait for at once. It requests the remaining ones when it
 /// is retried.
 const RECORD_COUNT_MAX: usize = 16 << 10;
+/// An inline attempt loads at most this many records. Each takes a disk block, or has an unknown size.
+const INLINE_RECORD_COUNT_MAX: usize = 32;
 
 /// The dependencies that a call needs before it can run.
 #[derive(Debug, Default)]
@@ -228,8 +230,8 @@ impl Store {
         tickets.into_iter().map(|ticket| Wait { shard: self.shard.index, ticket }).collect()
     }
 
-    /// Has the current inline attempt repeated as a task if it waits for a large record. A task loads
-    /// the record only once it has the working memory, and keeps that until its writes are applied.
+    /// Has the current inline attempt repeated as a task if it waits for large or many records. A task loads
+    /// them only once it has the working memory, and keeps that until its writes are applied.
     #[inline]
     pub(crate) fn defer_large_loads(&mut self) {
         if !self.missing.records.is_empty() {
@@ -242,9 +244,10 @@ impl Store {
         // A request may need the old and the new value.
         let bytes_max = self.shard.budget.limits().get().working.allowance_bytes / 2;
         let (store, missing) = (self.shard.replica.store(), &mut self.missing);
-        let is_large =
-            |(token, key): &mut (Token, Vec<u8>)| store.bytes_on_disk(*token, key) > bytes_max;
-        if missing.records.extract_if(missing.earlier_count.., is_large).count() > 0 {
+        let records = &missing.records[missing.earlier_count..];
+        let sizes = records.iter().map(|(token, key)| store.bytes_on_disk(*token, key));
+        if records.len() > INLINE_RECORD_COUNT_MAX || sizes.sum::<usize>() > bytes_max {
+            missing.records.truncate(missing.earlier_count);
             gridkv_cluster::probe!(true, "a task loads a large record");
             missing.needs_task = true;
             missing.is_paused |= missing.records.is_empty() && missing.tickets.is_empty();

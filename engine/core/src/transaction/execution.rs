@@ -37,7 +37,9 @@ use crate::exec::transaction::{Replies, Transaction};
 use crate::resp::failure::Failure;
 use crate::shard::sequencer::ShardIds;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
-use crate::shard::view::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
+use crate::shard::view::task_reads::{
+    Found, LOADING_BYTES_MAX, Query, Read, Usage, copy_bytes, sort_reads,
+};
 use crate::shard::view::write_set::SMALL_TRANSACTION_BYTES;
 use crate::shard::{Shard, Shards, View};
 
@@ -417,7 +419,10 @@ impl Execution {
             shard.budget().add(PART_WORK);
             // Requesting a record is cheap, whereas each further step waits for the disk again.
             let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
-            if (may_pause && shard.budget().is_spent()) || shard.store().is_read_batch_full() {
+            if (may_pause && shard.budget().is_spent())
+                || loading_bytes >= LOADING_BYTES_MAX
+                || shard.store().is_read_batch_full()
+            {
                 break;
             }
         }

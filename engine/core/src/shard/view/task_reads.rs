@@ -25,6 +25,8 @@ use crate::shard::{Key, Store};
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;
+/// A driver requests no further records from disk in a round once they have this size.
+pub(crate) const LOADING_BYTES_MAX: usize = 8 << 20;
 const COPY_OVERHEAD_BYTES: usize = 128;
 
 /// What a request needs of a record. Each variant covers the later ones.
@@ -94,14 +96,17 @@ impl Read {
         on_shortage: OnShortage,
         loading_bytes: &mut usize,
     ) -> Option<Found> {
-        if self.is_ahead && grant.copied_bytes() > view.budget().limits().get().working.read_bytes {
-            (self.usage, self.stored_bytes) = (self.usage.max(Usage::Touch), 0);
+        if self.is_ahead
+            && self.usage <= Usage::Value
+            && grant.copied_bytes() > view.budget().limits().get().working.read_bytes
+        {
+            (self.usage, self.stored_bytes) = (Usage::Touch, 0);
         }
         let overhead_bytes = COPY_OVERHEAD_BYTES + self.key.len();
         let needs_value = self.usage <= Usage::Value;
-        // Loading a value is wasted if it cannot be kept. Pages are small.
-        if let Some(shard) = view.shard().filter(|it| it.has_log && needs_value)
-            && !is_hidden(&self.key)
+        // Loading a value is wasted if it cannot be kept. A leader loads it for any read.
+        if let Some(shard) = view.shard().filter(|it| it.has_log)
+            && (needs_value || view.is_in_batch())
         {
             let bytes = shard.replica.store().bytes_on_disk(self.token, &self.key);
             self.stored_bytes = self.stored_bytes.max(bytes);
@@ -121,6 +126,7 @@ impl Read {
             }
         };
         if !grant.cover(overhead_bytes + len, on_shortage, view.budget()) {
+            self.stored_bytes = len;
             return None;
         }
         grant.add_copy(overhead_bytes + len);

@@ -309,7 +309,9 @@ impl Collection<'_> {
             // The last pass is for overflow pages.
             for _ in 0..=self.pager[tree].level() {
                 self.source.defer_reads();
+                self.pager.is_preloading = true;
                 let result = try_map_all(&chunk, |item| look_up(self, item));
+                self.pager.is_preloading = false;
                 self.source.fetch_deferred();
                 if result != Err(Error::Busy) {
                     break;

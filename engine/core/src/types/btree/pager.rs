@@ -35,8 +35,11 @@ const FREE_BYTES_MAX: usize = 128;
 /// Limits the frames that are kept for the next command.
 const SPARE_COUNT_MAX: usize = 64;
 const SPARE_BYTES_MAX: usize = 16 << 10;
-/// A command that only reads keeps about this many pages.
+/// A command that only reads keeps about this many pages, and this many bytes of long ones.
 const CLEAN_COUNT_MAX: usize = 1_024;
+const CLEAN_LONG_BYTES_MAX: usize = 1 << 20;
+/// A task reads longer overflow pages one at a time.
+pub(super) const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
 /// The work of reading a page and using its entries, in the units of the work budget.
 pub(super) const PAGE_WORK: usize = 8 << 10;
 /// The approximate time of a search and a change in pages that are loaded, in nanoseconds.
@@ -150,6 +153,10 @@ pub(crate) struct Pager {
     pub(crate) is_changed: bool,
     /// The total length of the pages read.
     pub(crate) loaded_bytes: usize,
+    /// The length of the long overflow pages that were used since the frames were last dropped.
+    pub(super) long_bytes: usize,
+    /// True while searches only read ahead.
+    pub(super) is_preloading: bool,
     search_count: usize,
 }
 
@@ -178,6 +185,7 @@ impl Pager {
         self.clear_trees();
         self.meta.clear();
         (self.is_changed, self.loaded_bytes, self.search_count) = (false, 0, 0);
+        (self.long_bytes, self.is_preloading) = (0, false);
         root.map_or(Ok(()), |root| intact(self.decode_root(root)))
     }
 
@@ -387,7 +395,10 @@ impl Pager {
     #[inline]
     pub(super) fn start_search(&mut self, source: &mut dyn PageSource) -> Result<()> {
         self.path.clear();
-        if self.used_count > CLEAN_COUNT_MAX && !self.is_changed {
+        if (self.used_count > CLEAN_COUNT_MAX || self.long_bytes > CLEAN_LONG_BYTES_MAX)
+            && !self.is_changed
+        {
+            self.long_bytes = 0;
             self.release_from(FIRST_PAGE);
         }
         self.search_count += 1;
@@ -429,9 +440,7 @@ impl Pager {
     pub(super) fn free(&mut self, frame: usize) {
         let Frame { node: Node(bytes), number, state, .. } = &mut self.frames[frame];
         bytes.clear();
-        if frame >= SPARE_COUNT_MAX {
-            bytes.shrink_to_fit();
-        }
+        bytes.shrink_to(if frame < SPARE_COUNT_MAX { SPARE_BYTES_MAX } else { 0 });
         if self.free.len() < FREE_BYTES_MAX {
             self.free.extend_from_slice(&number.to_le_bytes());
             *state = State::Freed;

@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use super::Collection;
 use super::node::{Cell, Cells, Field, PREFIX_BYTES, intact, key_prefix};
-use super::pager::{HEAD, NEW};
+use super::pager::{HEAD, NEW, READ_AHEAD_PAGE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::root::Link;
 
@@ -38,6 +38,12 @@ impl Collection<'_> {
     }
 
     pub(super) fn load_overflow(&mut self, link: Link) -> Result<usize> {
+        if link.size > READ_AHEAD_PAGE_BYTES_MAX {
+            if self.pager.is_preloading {
+                return Err(Error::Busy);
+            }
+            self.pager.long_bytes += link.size as usize;
+        }
         self.source.charge(link.size as usize / 4)?;
         let frame = self.pager.load(self.source, link)?;
         intact((self.pager[frame].0.len() == link.size as usize).then_some(frame))

@@ -7,11 +7,10 @@ use smallvec::SmallVec;
 
 use super::Collection;
 use super::node::{Cell, Node, intact};
+use super::pager::READ_AHEAD_PAGE_BYTES_MAX;
 use crate::error::Result;
 use crate::root::Link;
 
-/// A task reads longer overflow pages one at a time.
-const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
 /// The approximate time of a search in one node, in nanoseconds.
 const LEAF_SEARCH_WORK: usize = 64;
 

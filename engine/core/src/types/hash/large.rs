@@ -242,7 +242,7 @@ fn sample(
 /// Applies edits of distinct fields. Returns the absolute change in the number of live fields.
 pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usize> {
     hash.preload(FIELDS, edits.iter().map(|edit| field_key(edit.name())))?;
-    let mut growth = 0;
+    let (mut growth, mut rewritten) = (0, hash.quota());
     // The index is changed afterwards, so that its missing pages can be requested together.
     let (mut removed, mut added) = (Vec::new(), Vec::new());
     for edit in edits {
@@ -251,7 +251,10 @@ pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usiz
         let live = old.filter(|it| it.is_live(now));
         let new = match (*edit, live) {
             (Edit::Set(field), _) => Some(field),
-            (Edit::Expire(_, expires_at), Some(old)) => Some(Field { expires_at, ..old }),
+            (Edit::Expire(_, expires_at), Some(old)) => {
+                rewritten.charge_len(old.value.len())?;
+                Some(Field { expires_at, ..old })
+            }
             (Edit::Remove(_), Some(_)) => None,
             (_, None) => continue,
         };
