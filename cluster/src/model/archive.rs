@@ -370,7 +370,8 @@ where
 }
 
 /// Copies `bytes` into an aligned buffer.
-pub(crate) fn aligned(bytes: &[u8]) -> AlignedVec {
+#[must_use]
+pub fn aligned(bytes: &[u8]) -> AlignedVec {
     let mut buffer = AlignedVec::with_capacity(bytes.len());
     buffer.extend_from_slice(bytes);
     buffer

@@ -55,10 +55,13 @@ pub mod pubsub;
 mod samples;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 26;
+pub const VERSION: u16 = 27;
 
 /// The oldest inter-node protocol version that this build supports.
 pub const VERSION_MIN: u16 = 26;
+
+/// The first version in which pub/sub messages are numbered, and can be relayed.
+pub const VERSION_RELAY: u16 = 27;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.

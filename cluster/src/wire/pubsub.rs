@@ -114,6 +114,22 @@ pub enum PeerMessage {
     InterestAck(Position, bool),
     /// A batch of invalidation entries. An empty batch serves as a heartbeat.
     Changes(ChangesHeader, Vec<u8>),
+    /// Like [`PeerMessage::Messages`], with the batch's position in its stream and its age in
+    /// milliseconds. It may be a repetition.
+    Numbered(Position, u32, Vec<u8>),
+    /// An encoded message of another kind, which a third member passes on.
+    Relayed(Ends, Vec<u8>),
+}
+
+/// The sender and the receiver of a relayed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Ends {
+    /// The number of the sending node.
+    pub from: u16,
+    /// The number of the receiving node.
+    pub to: u16,
+    /// Selects the receiver's shard.
+    pub token: u64,
 }
 
 impl PeerMessage {
@@ -178,6 +194,8 @@ pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 7]) {
         PeerMessage::Interest(position, topics),
         PeerMessage::InterestAck(position, true),
         PeerMessage::Changes(head, Vec::new()),
+        PeerMessage::Numbered(position, 4, vec![1]),
+        PeerMessage::Relayed(Ends { from: 1, to: 2, token: 3 }, vec![1]),
     ];
     (messages, entries)
 }

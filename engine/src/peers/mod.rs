@@ -78,6 +78,7 @@ pub(crate) struct PeerState {
     announcer: Option<Announcer>,
     /// True if the announcer has received a peer message since it last ran.
     has_announcer_input: bool,
+    streams: pubsub::Streams,
     /// Tokens of the descriptors that the data ring has reported as ready.
     pub(crate) ready_tokens: Vec<u32>,
     pub(crate) events: Vec<LinkEvent>,
@@ -91,6 +92,7 @@ impl PeerState {
             control: None,
             announcer,
             has_announcer_input: false,
+            streams: pubsub::Streams::default(),
             ready_tokens: Vec::new(),
             events: Vec::new(),
         }

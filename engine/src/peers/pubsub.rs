@@ -2,18 +2,22 @@
 //! [`gridkv_core::pubsub`].
 //!
 //! Each core sends to the peer shard that owns the core's first token. Its messages therefore stay
-//! in order, and those of the control core reach the peer's control core.
+//! in order, and those of the control core reach the peer's control core. While that link is down,
+//! they go through a third member, as the probes of gossip do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use gridkv_cluster::model::archive::aligned;
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::VERSION_RELAY;
 use gridkv_cluster::wire::frame::Kind;
-use gridkv_cluster::wire::pubsub::{ArchivedPeerMessage, keep};
-use gridkv_cluster::{NodeId, Now, ShardRange};
+use gridkv_cluster::wire::pubsub::{ArchivedPeerMessage, Ends, keep};
+use gridkv_cluster::{NodeId, Now, ShardRange, Token};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
+use gridkv_core::pubsub::streams::{IncomingStreams, OutgoingStream};
 use gridkv_core::reply_to::LinkId;
 
 use super::PeerState;
@@ -30,45 +34,109 @@ fn member_state(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.local.is_some())
 }
 
-/// Returns the link for this core's messages to a member, or `None` if the member cannot receive
-/// them.
-fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
-    let topology = &member_state(core)?.topology;
-    let member = topology.by_node(to)?;
-    let (first_token, _) = core.shards.token_bounds()?;
-    let shard = ShardRange::owner(first_token, member.shard_count).0;
-    Some(links.dial(Target { node: Some(to), address: member.address, shard }))
+/// The link on which a core sends its messages for a member.
+#[derive(Clone, Copy)]
+struct Route {
+    link: LinkId,
+    /// Set if the link leads to a third member.
+    relayed: Option<Ends>,
+    /// Set while the link is open.
+    connection: Option<u64>,
+    is_failing: bool,
+    queued_bytes: usize,
+}
+
+impl Route {
+    /// Returns the link to the shard of `token`, or `None` if `to` is not a member.
+    fn direct(links: &mut Links, state: &ClusterState, to: NodeId, token: Token) -> Option<Self> {
+        let member = state.topology.by_node(to)?;
+        let shard = ShardRange::owner(token, member.shard_count).0;
+        let id = links.dial(Target { node: Some(to), address: member.address, shard });
+        let link = links.get_mut(id)?;
+        Some(Self {
+            link: id,
+            relayed: None,
+            connection: link.connection().filter(|_| link.is_open()).map(u64::from),
+            is_failing: link.is_failing(),
+            queued_bytes: link.queued_bytes(),
+        })
+    }
+
+    /// Returns the direct link, unless it has failed and another member can pass messages on.
+    fn find(links: &mut Links, core: &Core, to: NodeId) -> Option<Self> {
+        let (state, (token, _)) = (member_state(core)?, core.shards.token_bounds()?);
+        let (direct, local) = (Self::direct(links, state, to, token)?, state.local?);
+        let is_up = |node: &NodeId| state.alive.contains(node) && !state.suspected.contains(node);
+        if !direct.is_failing || state.topology.version < VERSION_RELAY || !is_up(&to) {
+            return Some(direct);
+        }
+        let others = state.alive.iter().filter(|it| **it != local && is_up(it));
+        let mut routes = others.filter_map(|via| Self::direct(links, state, *via, token));
+        let relayed = Some(Ends { from: local.0, to: to.0, token: token.0 });
+        Some(routes.find(|it| it.connection.is_some()).map_or(direct, |it| Self { relayed, ..it }))
+    }
+
+    const fn is_congested(&self) -> bool {
+        self.queued_bytes > LINK_BYTES_MAX
+    }
+
+    fn send(self, links: &mut Links, message: &PeerMessage) {
+        let body = match self.relayed {
+            Some(ends) => PeerMessage::Relayed(ends, message.encode()).encode(),
+            None => message.encode(),
+        };
+        links.send_frame(self.link, Kind::PubSub, body);
+    }
 }
 
 /// Queues a control message or a batch of invalidations. Returns `false` if it will not arrive.
 fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
-    let Some(id) = link_to(links, core, to) else { return false };
-    let Some(link) = links.get_mut(id) else { return false };
-    if link.is_failing() || link.queued_bytes() > LINK_BYTES_MAX {
-        return false;
-    }
-    links.send_frame(id, Kind::PubSub, message.encode());
-    true
+    let route = Route::find(links, core, to).filter(|it| !it.is_failing && !it.is_congested());
+    route.map(|it| it.send(links, message)).is_some()
 }
 
-/// Queues a batch of published messages. Returns `false` if some of them may not arrive.
-fn send_messages(
-    links: &mut Links,
-    core: &Core,
-    router: &mut Router,
-    to: NodeId,
-    mut entries: Vec<u8>,
-) -> bool {
-    let Some(id) = link_to(links, core, to) else { return false };
-    let Some(link) = links.get_mut(id) else { return false };
-    let (queued_bytes, is_failing) = (link.queued_bytes(), link.is_failing());
-    let is_complete = router.admit_to_link(to, queued_bytes > LINK_BYTES_MAX, &mut entries);
-    // A failed link keeps its queue until the next attempt, which succeeds if the peer has just
-    // restarted.
-    if !entries.is_empty() {
-        links.send_frame(id, Kind::PubSub, PeerMessage::Messages(entries).encode());
+/// The published messages that one core exchanges with its peers.
+#[derive(Default)]
+pub(super) struct Streams {
+    outgoing: BTreeMap<NodeId, OutgoingStream>,
+    incoming: IncomingStreams,
+}
+
+impl Streams {
+    /// Queues a batch of published messages. Returns `false` if some of them may not arrive.
+    fn push(
+        &mut self,
+        now: Now,
+        links: &mut Links,
+        core: &Core,
+        router: &mut Router,
+        (to, mut entries): (NodeId, Vec<u8>),
+    ) -> bool {
+        let Some(route) = Route::find(links, core, to) else { return false };
+        let is_complete = router.admit_to_link(to, route.is_congested(), &mut entries);
+        if entries.is_empty() || route.queued_bytes > QUEUED_BYTES_MAX {
+            return false;
+        }
+        if member_state(core).is_some_and(|it| it.topology.version < VERSION_RELAY) {
+            // A failed link keeps its queue until the next attempt.
+            route.send(links, &PeerMessage::Messages(entries));
+            return is_complete && !route.is_failing;
+        }
+        let new = || OutgoingStream::new(fastrand::u64(..));
+        self.outgoing.entry(to).or_insert_with(new).push(now.at, entries);
+        is_complete
     }
-    is_complete && !is_failing && queued_bytes <= QUEUED_BYTES_MAX
+
+    /// Sends the batches that are due. Returns the number of those that were dropped instead.
+    fn flush(&mut self, now: Now, links: &mut Links, core: &Core) -> u64 {
+        let flush = |(to, stream): (&NodeId, &mut OutgoingStream)| {
+            let route = Route::find(links, core, *to);
+            let send =
+                |message: &PeerMessage| route.into_iter().for_each(|it| it.send(links, message));
+            stream.flush(now.at, route.and_then(|it| it.connection), send)
+        };
+        self.outgoing.iter_mut().filter(|(_, it)| !it.is_idle()).map(flush).sum()
+    }
 }
 
 impl PeerHost {
@@ -76,19 +144,20 @@ impl PeerHost {
     pub(crate) fn route_to_peers(&mut self, now: Now) {
         let (state, Some(cluster), ring) = self.peer_parts() else { return };
         let CoreState { core, routing, node, counters, .. } = state;
-        let PeerState { links, announcer, has_announcer_input, .. } = cluster;
+        let PeerState { links, announcer, has_announcer_input, streams, .. } = cluster;
         let directory = &*node.pubsub.directory;
         counters.unsent_messages += routing.router.take_dropped_count();
         // The control core may learn of the membership before this one does.
         let is_ready = member_state(core).is_some() || !directory.is_member();
         while is_ready && let Some((to, message)) = routing.router.poll_peer() {
             if let PeerMessage::Messages(entries) = message {
-                let is_sent = send_messages(links, core, &mut routing.router, to, entries);
+                let is_sent = streams.push(now, links, core, &mut routing.router, (to, entries));
                 counters.unsent_messages += u64::from(!is_sent);
             } else {
                 send(links, core, to, &message);
             }
         }
+        counters.unsent_messages += streams.flush(now, links, core);
         if let Some(announcer) = announcer
             && (std::mem::take(has_announcer_input)
                 || routing.is_due
@@ -112,6 +181,27 @@ impl PeerHost {
         links.flush(ring, now.wall);
     }
 
+    /// Handles a relayed message, or passes it on to its receiver.
+    fn on_relayed(&mut self, now: Now, ends: Ends, body: &[u8]) {
+        let (state, Some(PeerState { links, .. }), _) = self.peer_parts() else { return };
+        let Some(cluster) = member_state(&state.core) else { return };
+        let (from, to) = (NodeId(ends.from), NodeId(ends.to));
+        if cluster.local != Some(to) {
+            let route = Route::direct(links, cluster, to, Token(ends.token));
+            match route.filter(|it| it.connection.is_some() && !it.is_congested()) {
+                Some(route) => route.send(links, &PeerMessage::Relayed(ends, body.to_vec())),
+                None => state.counters.unsent_messages += 1,
+            }
+            state.routing.is_due = true;
+        } else if from != to
+            && cluster.topology.by_node(from).is_some()
+            && let Ok(message) = PeerMessage::access(&aligned(body))
+            && !matches!(message, ArchivedPeerMessage::Relayed(..))
+        {
+            self.on_pubsub_message(now, from, message);
+        }
+    }
+
     /// Handles a pub/sub message from the member `from`.
     pub(super) fn on_pubsub_message(
         &mut self,
@@ -123,6 +213,13 @@ impl PeerHost {
         let CoreState { core, routing, node, .. } = state;
         match (message, &mut cluster.announcer) {
             (ArchivedPeerMessage::Messages(entries), _) => routing.router.on_peer_messages(entries),
+            (ArchivedPeerMessage::Numbered(position, age_ms, entries), _) => {
+                if cluster.streams.incoming.admit(now.at, from, keep(position), age_ms.to_native())
+                {
+                    routing.router.on_peer_messages(entries);
+                }
+            }
+            (ArchivedPeerMessage::Relayed(ends, body), _) => self.on_relayed(now, keep(ends), body),
             (ArchivedPeerMessage::Changes(head, entries), _) => {
                 let has_gap = node.gap_detector().on_batch(now.wall, from, keep(head));
                 routing.router.invalidate((!has_gap).then_some(entries));

@@ -16,6 +16,8 @@ from harness import BUILD, PATIENT, REPOSITORY, UNTUNED, Cluster, Load, expect
 
 # Release 0.4.0.
 PREVIOUS = "e6a06d31"
+# The way back is open only while the cluster keeps this protocol.
+PREVIOUS_PROTOCOL = 26
 WORKER_COUNT = 4
 
 
@@ -72,7 +74,7 @@ def main():
     current, previous = parser.parse_args().binary.resolve(), build_previous()
     with Cluster(previous, 3, "file") as cluster:
         # The previous release is a debug build.
-        workload = Workload(cluster.start(**UNTUNED | PATIENT | dict(pinned="false")))
+        workload = Workload(cluster.start(**UNTUNED | PATIENT | dict(pinned="false", protocol=PREVIOUS_PROTOCOL)))
         with Load(workload.step, WORKER_COUNT) as load:
             for binary in current, previous:
                 for node in cluster.nodes:

@@ -15,12 +15,13 @@
 //!   their connections
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
 //!   [`gaps`]: detects gaps in the invalidations from other nodes
+//! - [`streams`]: the order of the messages for another node, across changes of their route
 //! - [`events`]: keyspace events
 //! - [`waiters`]: blocked clients, which are woken by messages about their keys
 //!
 //! # Invariants
 //!
-//! - A message is delivered at most once. The messages of one publisher take a single path to each
+//! - A message is delivered at most once. The messages of one publisher take a single stream to each
 //!   core, so they stay in order.
 //! - An invalidation that may have been lost is replaced by an invalidation of all keys.
 
@@ -33,6 +34,7 @@ pub mod gaps;
 pub mod published;
 mod reserve;
 pub mod router;
+pub mod streams;
 pub mod subscriptions;
 #[cfg(test)]
 mod tests;

@@ -87,6 +87,7 @@ impl PeerHost {
             }
         }
         self.report_failing_links(now);
+        self.parts().0.routing.is_due = true;
     }
 
     /// Notifies the replication state machine of the unreachable peers.

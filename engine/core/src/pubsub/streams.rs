@@ -1,0 +1,171 @@
+//! Keeps the published messages for a peer in order when their route changes.
+//!
+//! A broken connection is noticed only after seconds, and its messages then continue on a new one, or
+//! through a third member. A core therefore numbers its batches for each peer, and sends the recent ones
+//! again on every new route. The receiver skips those that it has passed. No acknowledgement is needed.
+//!
+//! # Invariants
+//!
+//! - A process delivers the batches of a stream in order and at most once.
+//! - It delivers none from before its start, which its predecessor may have delivered.
+//! - Nothing is sent twice on a route while that route is in use.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use gridkv_cluster::wire::pubsub::{PeerMessage, Position};
+use gridkv_cluster::{Instant, NodeId};
+
+/// How long a sender keeps a batch, and how much it keeps for each peer.
+const RETENTION: Duration = Duration::from_secs(10);
+const RETAINED_BYTES_MAX: usize = 2 << 20;
+/// A receiver forgets a stream that has been silent for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+struct Batch {
+    sequence: u64,
+    created_at: Instant,
+    entries: Vec<u8>,
+}
+
+impl Batch {
+    const fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.entries.capacity()
+    }
+}
+
+/// The batches of one core for one peer.
+pub struct OutgoingStream {
+    last: Position,
+    batches: VecDeque<Batch>,
+    bytes: usize,
+    route: Option<u64>,
+    /// The number of the last batch that was sent on any route.
+    sent_through: u64,
+}
+
+impl OutgoingStream {
+    /// Creates a stream. `series` must differ from that of this node's other streams, also across restarts.
+    pub const fn new(series: u64) -> Self {
+        let last = Position { series, sequence: 0 };
+        Self { last, batches: VecDeque::new(), bytes: 0, route: None, sent_through: 0 }
+    }
+
+    /// Returns true if [`OutgoingStream::flush`] would have no effect.
+    pub fn is_idle(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Appends a batch of encoded [entries](super::Entry). [`OutgoingStream::flush`] must follow.
+    pub fn push(&mut self, now: Instant, entries: Vec<u8>) {
+        self.last.sequence += 1;
+        let batch = Batch { sequence: self.last.sequence, created_at: now, entries };
+        self.bytes += batch.memory_bytes();
+        self.batches.push_back(batch);
+    }
+
+    /// Sends the batches that `route` has not carried, which identifies an open connection. Returns the
+    /// number of batches that it has dropped without ever sending them.
+    pub fn flush(
+        &mut self,
+        now: Instant,
+        route: Option<u64>,
+        mut send: impl FnMut(&PeerMessage),
+    ) -> u64 {
+        if route.is_some() {
+            let carried = if route == self.route { self.sent_through } else { 0 };
+            let first = self.batches.partition_point(|it| it.sequence <= carried);
+            for Batch { sequence, created_at, entries } in self.batches.range(first..) {
+                let age_ms = now.saturating_since(*created_at).as_millis().try_into();
+                let position = Position { sequence: *sequence, ..self.last };
+                send(&PeerMessage::Numbered(position, age_ms.unwrap_or(u32::MAX), entries.clone()));
+            }
+            (self.route, self.sent_through) = (route, self.last.sequence);
+        }
+        let mut unsent_count = 0;
+        while let Some(oldest) = self.batches.front()
+            && (self.bytes > RETAINED_BYTES_MAX || now >= oldest.created_at + RETENTION)
+        {
+            unsent_count += u64::from(oldest.sequence > self.sent_through);
+            self.bytes -= oldest.memory_bytes();
+            self.batches.pop_front();
+        }
+        unsent_count
+    }
+}
+
+/// The last batch that a core has delivered of each stream, by sender and series, and when.
+#[derive(Default)]
+pub struct IncomingStreams(BTreeMap<(NodeId, u64), (u64, Instant)>);
+
+impl IncomingStreams {
+    /// Returns true if a [`PeerMessage::Numbered`] must be delivered. `now` counts from the start of the node.
+    pub fn admit(&mut self, now: Instant, from: NodeId, position: Position, age_ms: u32) -> bool {
+        let stream = (from, position.series);
+        match self.0.get(&stream) {
+            Some((last, _)) if position.sequence <= *last => return false,
+            Some(_) => {}
+            None => self.0.retain(|_, (_, at)| now < *at + IDLE_TIMEOUT),
+        }
+        self.0.insert(stream, (position.sequence, now));
+        Instant::ZERO + Duration::from_millis(age_ms.into()) <= now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    /// Each route delivers in order. An abandoned one delivers late, or never.
+    #[test]
+    fn changing_routes_deliver_each_batch_once() {
+        for seed in 0..200 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let (mut sender, mut receiver) = (OutgoingStream::new(7), IncomingStreams::default());
+            let (mut routes, mut delivered) = (vec![VecDeque::new()], Vec::new());
+            let mut deliver = |message| {
+                let PeerMessage::Numbered(position, age_ms, entries) = message else { panic!() };
+                if receiver.admit(at(100), NodeId(1), position, age_ms) {
+                    delivered.extend(entries);
+                }
+            };
+            for number in 0..100 {
+                routes.extend((rng.u8(..10) == 0).then(VecDeque::new));
+                let (now, last) = (at(number.into()), routes.len() - 1);
+                let route = (number == 99 || rng.bool()).then_some(last as u64);
+                sender.push(now, vec![number]);
+                assert_eq!(sender.flush(now, route, |it| routes[last].push_back(it.clone())), 0);
+                let moving = &mut routes[rng.usize(..=last)];
+                assert!(moving.len() <= usize::from(number) + 1);
+                moving.drain(..rng.usize(..=moving.len())).for_each(&mut deliver);
+            }
+            routes.pop().unwrap().into_iter().for_each(deliver);
+            assert!(delivered.into_iter().eq(0..100), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn restarted_receiver_skips_earlier_batches() {
+        let mut receiver = IncomingStreams::default();
+        let position = |sequence| Position { series: 7, sequence };
+        assert!(!receiver.admit(at(500), NodeId(1), position(8), 501));
+        assert!(receiver.admit(at(500), NodeId(1), position(9), 499));
+    }
+
+    #[test]
+    fn dropped_batches_count_unless_they_were_sent() {
+        let mut sender = OutgoingStream::new(7);
+        for (route, unsent_count) in [(Some(1), 0), (None, 1)] {
+            sender.push(at(0), vec![0; RETAINED_BYTES_MAX]);
+            sender.push(at(0), vec![0]);
+            assert_eq!(sender.flush(at(0), route, |_| {}), unsent_count);
+            assert!(!sender.is_idle());
+            assert_eq!(sender.flush(at(0) + RETENTION, route, |_| {}), unsent_count);
+            assert!(sender.is_idle());
+        }
+    }
+}
