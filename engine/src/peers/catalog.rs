@@ -216,8 +216,26 @@ pub(crate) enum Goal {
     Commit,
 }
 
-/// Exchanges entries with all live members concurrently. Returns true if a majority took part.
+/// Exchanges entries with the other members. Returns true if a majority took part. A goal that needs
+/// one waits for up to the quorum timeout.
 pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
+    let started_at = Instant::now();
+    let patience = |host: &mut PeerHost| {
+        let replication = host.replication()?;
+        replication.state()?.local.map(|_| replication.quorum_timeout())
+    };
+    while !exchange_with_all(handle, goal).await {
+        let patience = handle.caller().on_core(CONTROL_CORE, patience).await.ok().flatten();
+        if goal == Goal::Publish || Some(started_at.elapsed()) >= patience {
+            return false;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    true
+}
+
+/// Exchanges entries with all live members concurrently. Returns true if a majority took part.
+async fn exchange_with_all(handle: &Handle, goal: Goal) -> bool {
     let survey = |host: &mut PeerHost| {
         let replication = host.replication()?;
         let state = replication.state().filter(|it| it.local.is_some())?;

@@ -30,7 +30,7 @@ fn requests_wait_for_a_majority() {
         assert!(replies.lines().all(|it| it.starts_with("-NOQUORUM")), "{replies}");
         assert!((1..100).contains(&replies.lines().count()), "the rest must not start");
     }
-    let mut clients = ["KEYS jobs", "SET key value", "LPOP jobs"].map(|line| {
+    let mut clients = ["KEYS jobs", "SET key value", "LPOP jobs", "ACL SETUSER new"].map(|line| {
         let mut client = node.connect();
         client.send_raw(&encode_line(line));
         client
@@ -39,6 +39,7 @@ fn requests_wait_for_a_majority() {
     cluster.members[1].start();
     assert_eq!(clients[0].reply_text(), "jobs");
     assert_eq!((clients[1].reply(), clients[2].reply()), (ok(), bulk("first")));
+    assert_eq!(clients[3].reply(), ok());
 }
 
 #[test]
