@@ -76,6 +76,8 @@ SUITES = [
     Suite("nightly", "failover", "no job is lost in a fault", "apps/failover.py",
           ["", "--through haproxy --faults kill", "--through sentinel --faults kill"],
           [*NODE, "haproxy", "nsenter"], isolated=True, exclusive=True),
+    Suite("nightly", "reachability", "one broken link, and a member that returns far behind", "operations/reachability.py",
+          needs=["nsenter"], isolated=True),
     Suite("nightly", "interruptions", "no worker exits and no job is lost when links fail or are slow", "apps/interruptions",
           needs=[*BACKLOG, "nsenter"], isolated=True, exclusive=True),
     Suite("nightly", "throughput", "BullMQ's throughput, compared with Valkey", "apps/throughput.py",

@@ -227,6 +227,8 @@ pub struct AntiEntropy {
     required_since: Option<Instant>,
     /// The most recent operator-requested repairs, newest first.
     repairs: VecDeque<Repair>,
+    /// True once the first comparisons since startup have ended.
+    has_caught_up: bool,
     rng: Rng,
     stats: Stats,
     outputs: VecDeque<AntiEntropyOutput>,
@@ -252,6 +254,7 @@ impl AntiEntropy {
             dropped: DroppedWrites::default(),
             required_since: None,
             repairs: VecDeque::new(),
+            has_caught_up: false,
             rng: Rng::with_seed(seed),
             stats: Stats::default(),
             outputs: VecDeque::new(),
@@ -657,6 +660,7 @@ impl AntiEntropy {
             peer.failed_count = peer.failed_count.saturating_add(1);
             peer.due_at = now + RETRY_DELAY;
         }
+        self.has_caught_up = !self.has_first_comparisons();
         self.expedite(now);
         self.schedule();
     }

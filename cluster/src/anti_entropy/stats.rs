@@ -6,6 +6,9 @@ use super::AntiEntropy;
 use crate::model::NodeId;
 use crate::model::time::Instant;
 
+/// Replicas differ by less than this after a restart of all members, or merely by the writes in flight.
+const BEHIND_BYTES_MIN: u64 = 1 << 20;
+
 /// Counters of one core since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -48,6 +51,23 @@ pub struct PeerProgress {
 }
 
 impl AntiEntropy {
+    /// Returns true if a section has yet to be compared with a responsive peer for the first time since
+    /// startup. One whose comparison keeps failing, for example on a full disk, does not count.
+    pub fn has_first_comparisons(&self) -> bool {
+        let Some(view) = self.view.as_ref().filter(|_| !self.has_caught_up && !self.is_incomplete)
+        else {
+            return false;
+        };
+        self.sections.iter().flat_map(|it| &it.peers).any(|peer| {
+            peer.compared_at.is_none() && peer.failed_count <= 1 && view.is_responsive(peer.node)
+        })
+    }
+
+    /// Returns true if this core has missed many writes before it started, and is still fetching them.
+    pub fn is_catching_up(&self) -> bool {
+        self.stats.record_bytes >= BEHIND_BYTES_MIN && self.has_first_comparisons()
+    }
+
     /// Returns the number of complete sections and the total number of sections.
     pub fn complete_count(&self) -> (usize, usize) {
         (self.sections.iter().filter(|it| it.is_recovered()).count(), self.sections.len())

@@ -47,7 +47,8 @@ pub struct Health {
     /// other replicas have space.
     pub writes_refused: Option<String>,
     /// True if clients should prefer other nodes although this one serves requests: it is draining
-    /// (see [`Handle::drain`]), or the other members are still learning that it is up.
+    /// (see [`Handle::drain`]), is catching up after a restart, is the only member whose requests keep
+    /// timing out, or the other members are still learning that it is up.
     pub rejects_clients: bool,
 }
 
@@ -164,6 +165,10 @@ impl Handle {
         if is_draining {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }
+        if cores.iter().any(|core| core.is_catching_up) {
+            health.rejects_clients = true;
+            health.degraded.push("catching up on the writes that this node has missed".to_owned());
+        }
         let is_sound = health.unready.is_empty();
         let cluster = match self.cluster() {
             Some(cluster) => cluster.problems(self).await?,
@@ -186,6 +191,7 @@ impl Handle {
             health.unready.extend(fullness_reason.into_iter().chain(describe_damage(&cores)));
             return Ok(health);
         }
+        health.rejects_clients |= cluster.has_sound_peers && describe_timeouts(&cores).is_some();
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(describe_stalls(&cores));
         health.degraded.extend(describe_timeouts(&cores));
@@ -351,6 +357,8 @@ impl Handle {
 #[derive(Default)]
 pub(crate) struct ClusterProblems {
     pub(crate) members: Vec<String>,
+    /// True if there are other members, and none is down or reports a problem.
+    pub(crate) has_sound_peers: bool,
     /// Describes under-replication.
     pub(crate) redundancy: Vec<String>,
     /// The slots that have no quorum of reachable replicas with working disks.
@@ -368,6 +376,7 @@ struct CoreHealth {
     is_disk_full: bool,
     /// True if the other members are still learning that this node is up.
     is_starting: bool,
+    is_catching_up: bool,
     stalls: Stalls,
 }
 
@@ -423,6 +432,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         fullness_reason: shards.capacity_warning(),
         is_disk_full: shards.iter().any(Shard::is_disk_full),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
+        is_catching_up: replication.as_ref().is_some_and(|it| it.is_catching_up()),
         stalls: core.stalls(),
     }
 }

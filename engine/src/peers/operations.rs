@@ -154,6 +154,9 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
         ClusterProblems { members: unreachable_members(&status), ..Default::default() };
     let Some(mut leaders) = status.leaders.clone() else { return Ok(problems) };
     let reports: BTreeMap<_, _> = handle.node().reports().unexpired().into_iter().collect();
+    problems.has_sound_peers = problems.members.is_empty()
+        && !reports.is_empty()
+        && reports.values().all(|it| it.problems.is_empty());
     problems.members.extend(broken_links(handle, &status).await?);
     let mut absent = Vec::new();
     for member in status.members.iter().filter(|it| it.is_in_topology()) {

@@ -70,8 +70,17 @@ impl Replication {
     /// Returns true if other nodes may not know yet that this node has started. If another node
     /// were stopped now, they might not find a quorum.
     pub fn is_recently_started(&self, now: Now) -> bool {
-        self.announced_at.is_none_or(|at| now.at < at)
+        // Only its first comparisons show whether it is far behind.
+        let is_checking = |at| {
+            now.at < at + super::ANNOUNCEMENT_DELAY && self.anti_entropy.has_first_comparisons()
+        };
+        self.announced_at.is_none_or(|at| now.at < at || is_checking(at))
             && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
+    }
+
+    /// Returns true while this core fetches many writes that it has missed before it started.
+    pub fn is_catching_up(&self) -> bool {
+        self.anti_entropy.is_catching_up()
     }
 
     /// Returns the reachable members whose replicas can be queried, including this node unless it

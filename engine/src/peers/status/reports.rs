@@ -143,12 +143,14 @@ pub(crate) fn is_broken(report: &Report) -> bool {
 }
 
 /// Returns the problems of one core, the most severe first.
-fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 6] {
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 7] {
     let stalls = host.state().core.stalls();
     let is_stalled = stalls.oldest.is_some() || stalls.timing_out_for.is_some();
     let shards = &host.state().core.shards;
     let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
+    let is_catching_up = host.replication().is_some_and(Replication::is_catching_up);
     let is_unreliable = has_failed
+        || is_catching_up
         || warning.is_some()
         || shards.iter().any(|shard| shard.disk_wait() >= DISK_WAIT_MAX)
         || host.replication().is_some_and(Replication::is_recovering);
@@ -156,6 +158,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 6] {
         has_failed.then_some(Report::LOG_FAILED),
         shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
         warning,
+        is_catching_up.then_some("it is catching up"),
         is_unreliable.then_some(Report::UNRELIABLE),
         shards.iter().any(Shard::is_damaged).then_some("it has damaged data; see its log"),
         is_stalled.then_some("its requests make no progress; see its status"),

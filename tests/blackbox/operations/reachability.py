@@ -1,0 +1,75 @@
+"""One broken link between two members, and a member that returns far behind. Usage: reachability.py GRIDKV"""
+
+import sys
+import time
+
+from harness import UNTUNED, Cluster, Load, at, expect, until
+
+LINK_DOWN = "the link from this node to {} is down"
+
+
+def subscribe(node, channel):
+    client = node.connect()
+    client.must("SUBSCRIBE", channel)
+    return client
+
+
+def verdict(node):
+    return node.cli("status")[1]
+
+
+def messages_pass_a_broken_link(cluster):
+    """A subscriber misses nothing, neither when the link breaks nor when it returns."""
+    a, b, _ = cluster.nodes
+    subscriber = subscribe(b, "early")
+
+    def step(worker, i):
+        a.client.must("PUBLISH", "early", f"{worker}:{i}")
+        time.sleep(0.002)
+
+    with Load(step) as load:
+        load.advance()
+        with cluster.cut([(a.host, b.host)]):
+            for node, other in (a, b), (b, a):
+                until(lambda: LINK_DOWN.format(other) in verdict(node), "the status to name the link")
+            late = subscribe(b, "late")
+            a.client.must("PUBLISH", "late", "first")
+            late.messages_until(lambda payload: payload == "first")
+            a.client.must("SET", "key", "value")
+            expect(b.client.must("KEYS", "*") == ["key"], "a scan misses a key")
+            expect(a.answers() and b.answers(), "a member with a majority is not ready")
+        until(lambda: LINK_DOWN.format(b) not in verdict(a), "the link to return")
+        load.advance()
+    received = [subscriber.read()[-1].split(":") for _ in range(sum(load.counts))]
+    for worker, count in enumerate(load.counts):
+        numbers = [int(number) for sender, number in received if int(sender) == worker]
+        expect(numbers == list(range(count)), f"the messages of publisher {worker} are wrong")
+    print(f"all {len(received)} messages have arrived in order")
+
+
+def restart_waits_for_catch_up(cluster):
+    a, _, c = cluster.nodes
+    cluster.kill([c])
+    keys, value = [f"missed:{number}" for number in range(1500)], "v" * 20_000
+    for key in keys:
+        a.client.must("SET", key, value)
+    c.start(repair_bandwidth="512KiB")
+    until(lambda: "catching up" in verdict(c), "the member to report that it is behind")
+    expect(not c.answers(), "a member that is catching up is ready")
+    status, output = a.cli("drain", "--wait", "0s")
+    expect(status != 0 and "catching up" in output, f"another member may stop meanwhile: {output}")
+    c.stop()
+    c.start().ready()
+    lengths = c.client.pipeline(at("one", "STRLEN", key) for key in keys)
+    expect(set(lengths) == {len(value)}, f"a ready member lacks {lengths.count(0)} keys")
+
+
+def main():
+    with Cluster(sys.argv[1], 3, "file") as cluster:
+        cluster.start(hosts=cluster.create_hosts(), **UNTUNED | dict(cores=2, pinned="false", sync_log="1MiB"))
+        messages_pass_a_broken_link(cluster)
+        cluster.settle()
+        restart_waits_for_catch_up(cluster)
+
+
+main()
