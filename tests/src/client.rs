@@ -52,6 +52,11 @@ impl Client {
         Ok(Self { stream, input: Vec::new() })
     }
 
+    /// Waits ten times as long for replies, for requests that take seconds even on an idle machine.
+    pub fn allow_long_requests(&self) {
+        self.stream.set_read_timeout(Some(DEADLINE * 10)).expect("the timeout is valid");
+    }
+
     /// Connects to a Unix domain socket.
     pub fn connect_unix(path: &Path) -> Self {
         let socket = UnixStream::connect(path).expect("the node is listening");

@@ -50,6 +50,7 @@ const SMALL_BUDGETS: &str = "--cache 8MiB --request-memory 16MiB --script-timeou
 /// Each request uses 160 MB of values, which are too short to be loaded one at a time.
 fn use_more_than_the_budget(server: &ServerProcess) {
     let (mut client, value) = (server.connect(), "v".repeat(50_000));
+    client.allow_long_requests();
     let keys: Vec<_> = (0..3_200).map(|it| format!("{{a}}{it}")).collect();
     for keys in keys.chunks(16) {
         client.pipeline(keys.iter().map(|key| format!("SETRANGE {key} 49999 v")));
