@@ -148,6 +148,8 @@ fn requests_finish_while_disks_stay_full() {
     // Every fourth seed has much longer values, and takes longer.
     let seeds =
         crate::schedules::full_disks::SEEDS.take(30).filter(|it| it % 4 < 3 || it % 16 == 3);
+    // In this one, an admission and compaction undid each other forever.
+    let seeds = seeds.chain([0x2_0001_0107]);
     let (report, count) = run_all(crate::schedules::run, seeds);
     crate::schedules::assert_coverage(&report, count);
 }

@@ -44,7 +44,9 @@ impl<D: Disk> FileStorage<D> {
                 FileState::Active => {
                     u64::from(file.data_end).saturating_sub(DATA_START as u64 + retained)
                 }
-                FileState::Sealing | FileState::Sealed => gain(file, retained),
+                FileState::Sealing | FileState::Sealed => {
+                    gain(file, retained, !self.log.awaits_admitted())
+                }
                 _ => continue,
             };
             tombstone_bytes += retained - file.compacted_bytes();

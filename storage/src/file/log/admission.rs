@@ -35,6 +35,13 @@ impl<D: Disk> Wal<D> {
         self.close_commit_before(bytes);
         if !self.has_space(bytes, priority) {
             self.roll(priority, bytes)?;
+            if let Some(active) = self
+                .active
+                .as_mut()
+                .filter(|_| !matches!(priority, Priority::Client | Priority::Compaction))
+            {
+                active.started_for = Some((bytes, self.now));
+            }
         }
         if priority == Priority::Client {
             self.waiting_record_bytes.take_if(|waiting| *waiting <= bytes);
@@ -42,6 +49,17 @@ impl<D: Disk> Wal<D> {
             self.end_redemption(bytes);
         }
         Ok(())
+    }
+
+    /// Returns true while the active segment is kept for an admitted record, whose request waits for
+    /// further space. If compaction moved a half-empty segment there, the request would start another
+    /// one, and so on forever.
+    pub(in crate::file) fn awaits_admitted(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| {
+            active.started_for.is_some_and(|(bytes, at)| {
+                active.end < bytes && self.now < at + super::claims::RETRY_TIME
+            })
+        })
     }
 
     /// Closes the open commit if `bytes` more would make it too large.

@@ -24,7 +24,7 @@ use crate::backend::HeadKey;
 use crate::disk::{Disk, FileId};
 
 /// How long a file that is ready waits for its caller to try again.
-const RETRY_TIME: Duration = Duration::from_secs(2);
+pub(super) const RETRY_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Claims {

@@ -95,6 +95,8 @@ struct ActiveSegment {
     end: usize,
     commit_index: u32,
     toc: TocBuilder,
+    /// The size of the record for which a request has started this segment, and when.
+    started_for: Option<(usize, Instant)>,
 }
 
 /// The floor in the header being written, and in the last durable header.
@@ -439,7 +441,8 @@ impl<D: Disk> Wal<D> {
         let bytes = bytes as usize;
         let toc = TocBuilder::new(bytes);
         let end = DATA_START;
-        self.active = Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc });
+        self.active =
+            Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc, started_for: None });
         self.update_totals();
     }
 

@@ -58,7 +58,15 @@ impl<D: Disk> Wal<D> {
         let FileMeta { id, data_end, bytes, .. } = *self.file(file);
         let bytes = bytes as usize;
         let toc = TocBuilder::from_entries(bytes, entries);
-        ActiveSegment { file, id, bytes, end: data_end as usize, commit_index: 0, toc }
+        ActiveSegment {
+            file,
+            id,
+            bytes,
+            end: data_end as usize,
+            commit_index: 0,
+            toc,
+            started_for: None,
+        }
     }
 
     /// Starts sealing a segment that recovery found unsealed, using its recovered entries.
