@@ -419,10 +419,8 @@ impl Execution {
             shard.budget().add(PART_WORK);
             // Requesting a record is cheap, whereas each further step waits for the disk again.
             let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
-            if (may_pause && shard.budget().is_spent())
-                || loading_bytes >= LOADING_BYTES_MAX
-                || shard.store().is_read_batch_full()
-            {
+            let is_full = loading_bytes >= LOADING_BYTES_MAX || shard.store().is_read_batch_full();
+            if is_full || (may_pause && shard.budget().is_spent()) {
                 break;
             }
         }
