@@ -102,11 +102,12 @@ fn waiting_requests_read_their_elements_once() {
     let (_directory, data) = temp_path("data");
     let server = ServerProcess::on_disk(&data, "--cores 1 --cache 1MiB --request-memory 16MiB");
     let (mut client, value) = (server.connect(), "v".repeat(500_000));
-    (0..BURST_CLIENT_COUNT).for_each(|it| _ = client.call(&["RPUSH", &it.to_string(), &value]));
+    (0..BURST_CLIENT_COUNT)
+        .for_each(|it| _ = client.call(&["RPUSH", &it.to_string(), &value, &value]));
     let before = server.metric("gridkv_wal_reads_total");
-    burst(&server, &["LINDEX $ 0"], &bulk(&value));
+    burst(&server, &["LRANGE $ 0 -1"], &Value::Array(vec![bulk(&value); 2]));
     let count = server.metric("gridkv_wal_reads_total") - before;
-    assert!(count <= 4 * BURST_CLIENT_COUNT as u64, "{count} reads");
+    assert!(count <= 6 * BURST_CLIENT_COUNT as u64, "{count} reads");
 }
 
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.
