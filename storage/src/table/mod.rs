@@ -524,13 +524,19 @@ impl Table {
         u64::from(self.directory.segment_count()) * SPLIT_BUCKET_COUNT as u64
     }
 
-    /// Returns the items of a random bucket, if any, starting at a random slot. Several items cost
-    /// little more than one, because they are prefetched together.
+    /// Returns true if the segment that the random number `choice` selects has an item with an expiry.
+    pub(crate) fn selects_expiring(&self, choice: u64) -> bool {
+        self.directory.segment(self.pick_segment(choice)).has_expiring()
+    }
+
+    /// Returns the items of a random bucket of the chosen segment, starting at a random slot. Several
+    /// items cost little more than one, because they are prefetched together.
     pub(crate) fn sample_bucket<'t>(
         &'t self,
+        segment_choice: u64,
         rng: &mut Rng,
     ) -> impl Iterator<Item = SlotRef> + use<'t> {
-        let (index, number) = self.pick_bucket(rng.u64(..), rng.usize(..));
+        let (index, number) = self.pick_bucket(segment_choice, rng.usize(..));
         let first = rng.usize(..SLOT_COUNT);
         let bucket = self.directory.segment(index).bucket(number);
         if let Some(bucket) = bucket {

@@ -163,6 +163,7 @@ fn unexecuted_transactions_use_bounded_memory() {
 fn endless_script_is_aborted_without_effect() {
     let node = Node::start_with(SHAPES[1], &[("request_memory", "32MiB")]);
     let mut client = node.connect();
+    client.allow_long_requests();
     let keys = node.key_per_shard();
     let prefix = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
     let timeout = "ERR the script exceeded its time limit";

@@ -430,6 +430,18 @@ impl MemoryStorage {
         needed_count.min(EXTRA_BUCKETS_MAX) as usize
     }
 
+    /// Returns a random number that selects a segment of the table. The persistent keys of a numbered
+    /// database can fill almost all of them, so a volatile policy searches for a `fallback` once.
+    fn choose_segment(&mut self, fallback: &mut Option<u64>) -> u64 {
+        let choice = self.rng.u64(..);
+        if !self.eviction.is_volatile() || self.table.selects_expiring(choice) {
+            return choice;
+        }
+        let mut choices = (0..SEARCH_SLOTS).map(|_| self.rng.u64(..));
+        let search = || choices.find(|it| self.table.selects_expiring(*it)).unwrap_or(choice);
+        *fallback.get_or_insert_with(search)
+    }
+
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
     pub(super) fn choose_victim(
         &mut self,
@@ -441,9 +453,10 @@ impl MemoryStorage {
             lfu.sketch.set_key_count(self.table.totals().key_count + absent_count);
         }
         let mut lowest: Option<(Rank, SlotRef)> = None;
-        let mut sampled = 0;
+        let (mut sampled, mut fallback) = (0, None);
         for _ in 0..SAMPLE_BUCKETS_MAX + self.extra_bucket_count() {
-            for slot in self.table.sample_bucket(&mut self.rng) {
+            let segment = self.choose_segment(&mut fallback);
+            for slot in self.table.sample_bucket(segment, &mut self.rng) {
                 let item = self.table.item(slot);
                 let Some(token) = self.evictable_token(item, &excluded) else { continue };
                 if is_expired(item, now) {
@@ -460,7 +473,7 @@ impl MemoryStorage {
             }
         }
         lowest.map(|(_, slot)| slot).or_else(|| {
-            let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
+            let (segment, bucket) = (self.choose_segment(&mut fallback), self.rng.usize(..));
             let is_evictable = |item: Item<'_>| self.evictable_token(item, &excluded).is_some();
             self.table.find_first(segment, bucket, SEARCH_SLOTS, is_evictable)
         })

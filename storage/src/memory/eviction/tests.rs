@@ -222,3 +222,18 @@ fn lru_keeps_new_keys_among_many_pages() {
     (0..30).for_each(|_| while !cache.store.evict(&[], cache.now) {});
     assert_eq!((80..100).filter(|number| cache.read(*number)).count(), 20);
 }
+
+#[test]
+#[ignore = "slow"]
+fn victims_are_found_beside_a_persistent_slot() {
+    let mut cache = Cache::new(1 << 30, Eviction::VolatileLru);
+    for number in 0..60_000 {
+        let key = format!("{{a}}{number}").into_bytes();
+        let mutation = Mutation::new(&key, Some(b"v"), crate::contract::version(1));
+        cache.store.apply(token_of(&key), &mutation, cache.now).unwrap();
+    }
+    cache.ttl = Some(Duration::from_secs(60));
+    cache.fill(0..100, 1);
+    let found = (0..200).filter_map(|_| cache.store.choose_victim(|_| false, cache.now)).count();
+    assert!(found >= 195, "{found}");
+}

@@ -201,6 +201,10 @@ pub(super) struct Segment {
 }
 
 impl Segment {
+    pub(super) const fn has_expiring(&self) -> bool {
+        self.expiring_count > 0
+    }
+
     /// Creates an empty segment without allocating.
     pub(super) fn new(depth: u8) -> Self {
         Self {
