@@ -252,6 +252,8 @@ fn queued_transactions_are_limited_per_tenant() {
     (0..8).for_each(|_| other.call_ok(&variadic("WATCH", &keys[..2_000])));
     assert!(error_text(&other.call(&variadic("WATCH", &keys))).contains("(request_memory)"));
     assert!(error_text(&other.try_exec(&[])).starts_with("EXECABORT"));
+    assert!(error_text(&other.call(&variadic("WATCH", &keys))).contains("(request_memory)"));
+    other.cmd_ok("UNWATCH");
     assert_eq!(other.exec(&[&["GET", "k1"]]), Some(vec![Value::Null]));
     node.stop();
 }
