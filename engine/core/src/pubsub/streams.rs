@@ -19,6 +19,8 @@ use gridkv_cluster::{Instant, NodeId};
 /// How long a sender keeps a batch, and how much it keeps for each peer.
 const RETENTION: Duration = Duration::from_secs(10);
 const RETAINED_BYTES_MAX: usize = 2 << 20;
+/// The limit for batches that wait for their first route.
+const UNSENT_BYTES_MAX: usize = 32 << 20;
 /// A receiver forgets a stream that has been silent for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
@@ -84,9 +86,11 @@ impl OutgoingStream {
         }
         let mut unsent_count = 0;
         while let Some(oldest) = self.batches.front()
-            && (self.bytes > RETAINED_BYTES_MAX || now >= oldest.created_at + RETENTION)
+            && let is_unsent = oldest.sequence > self.sent_through
+            && let bytes_max = if is_unsent { UNSENT_BYTES_MAX } else { RETAINED_BYTES_MAX }
+            && (self.bytes > bytes_max || now >= oldest.created_at + RETENTION)
         {
-            unsent_count += u64::from(oldest.sequence > self.sent_through);
+            unsent_count += u64::from(is_unsent);
             self.bytes -= oldest.memory_bytes();
             self.batches.pop_front();
         }
@@ -149,6 +153,15 @@ mod tests {
     }
 
     #[test]
+    fn burst_waits_for_its_first_route() {
+        let (mut sender, mut count) = (OutgoingStream::new(7), 0);
+        sender.push(at(0), vec![0; 2 * RETAINED_BYTES_MAX]);
+        assert_eq!(sender.flush(at(0), None, |_| {}), 0);
+        sender.flush(at(1), Some(1), |_| count += 1);
+        assert_eq!(count, 1);
+    }
+
+    #[test]
     fn restarted_receiver_skips_earlier_batches() {
         let mut receiver = IncomingStreams::default();
         let position = |sequence| Position { series: 7, sequence };
@@ -159,8 +172,10 @@ mod tests {
     #[test]
     fn dropped_batches_count_unless_they_were_sent() {
         let mut sender = OutgoingStream::new(7);
-        for (route, unsent_count) in [(Some(1), 0), (None, 1)] {
-            sender.push(at(0), vec![0; RETAINED_BYTES_MAX]);
+        for (route, bytes, unsent_count) in
+            [(Some(1), RETAINED_BYTES_MAX, 0), (None, UNSENT_BYTES_MAX, 1)]
+        {
+            sender.push(at(0), vec![0; bytes]);
             sender.push(at(0), vec![0]);
             assert_eq!(sender.flush(at(0), route, |_| {}), unsent_count);
             assert!(!sender.is_idle());
