@@ -54,7 +54,7 @@ fn library(name: &str, value: &str) -> String {
 #[test]
 #[ignore = "slow"]
 fn libraries_reach_all_members_and_survive_kills() {
-    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut cluster = Cluster::start_ready(3, &Spec::file().failing_fast());
     // A cluster client sends the request to each member.
     for mut client in cluster.connect_all() {
         assert_eq!(client.call(&["FUNCTION", "LOAD", &library("kept", "old")]), bulk("kept"));
@@ -101,7 +101,7 @@ fn deleted_user_stays_deleted() {
     let (_directory, file) = temp_path("users.acl");
     std::fs::write(&file, "user old on >a +@all\n").unwrap();
     let mut cluster =
-        Cluster::start_ready(3, &Spec::memory().with(&format!("--acl-file {}", utf8(&file))));
+        Cluster::start_ready(3, &Spec::memory().failing_fast().with(&format!("--acl-file {}", utf8(&file))));
     let (mut admin, mut old) = (cluster.members[0].connect(), cluster.members[1].connect());
     old.cmd_ok("AUTH old a");
     admin.cmd_ok("ACL SETUSER new on >a ~k +get (+set ~j)");
@@ -201,7 +201,7 @@ fn restarted_member_delays_authentication() {
 #[test]
 #[ignore = "slow"]
 fn application_settings_reach_all_members_durably() {
-    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut cluster = Cluster::start_ready(3, &Spec::file().failing_fast());
     let get = "CONFIG GET notify-keyspace-events";
     cluster.members[2].kill();
     let mut client = cluster.members[0].connect();

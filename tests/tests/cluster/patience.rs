@@ -28,7 +28,8 @@ fn requests_wait_for_a_majority() {
         leaving.shutdown_write();
         let replies = String::from_utf8(leaving.read_to_end().0).unwrap();
         assert!(replies.lines().all(|it| it.starts_with("-NOQUORUM")), "{replies}");
-        assert!((1..100).contains(&replies.lines().count()), "the rest must not start");
+        // None has started if the member was waiting to renew its lease on the users.
+        assert!(replies.lines().count() < 100, "the rest must not start");
     }
     let mut clients = ["KEYS jobs", "SET key value", "LPOP jobs", "ACL SETUSER new"].map(|line| {
         let mut client = node.connect();
