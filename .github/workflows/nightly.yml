@@ -25,8 +25,8 @@ jobs:
               cargo xtask sim --first "$first" --seeds 5000 --threads 4
               cargo xtask sim --first "$first" --seeds 20000 --threads 4 --standalone
               cargo xtask sim --first "$first" --seeds 50000 --threads 4 --schedules
-              # These ranges of seeds have full disks, and slow links.
-              for range in 2 3; do
+              # These ranges of seeds have full disks, slow links, and several slots.
+              for range in 2 3 4; do
                 cargo xtask sim --first $(((range << 32) + (GITHUB_RUN_ID << 10) % (1 << 32))) --seeds 1000 --threads 4 --schedules
               done
               SEEDS=50000 PROPTEST_RNG_SEED=$first PROPTEST_CASES=5000 \

@@ -162,6 +162,12 @@ fn slow_links_cause_no_errors_or_resends() {
 
 #[test]
 #[ignore = "slow"]
+fn neighboring_slots_fail_over_together() {
+    run_all(crate::schedules::run, crate::schedules::neighbors::SEEDS.take(30));
+}
+
+#[test]
+#[ignore = "slow"]
 fn backlog_survives_adversarial_schedules() {
     use crate::schedules::backlog::{FIRST_SEED, PERIOD};
     let seeds = (0..BACKLOG_COUNT).map(|it| FIRST_SEED + it * PERIOD);

@@ -5,13 +5,15 @@
 //! drops single messages, so a short run has dozens of overlapping terms.
 //!
 //! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict. The next 2^32 fill the disks
-//! with large values, and the 2^32 after those send them over slow links. One in a thousand of the
-//! others also runs scripts on a large slot of a numbered database.
+//! with large values, and the 2^32 after those send them over slow links. From 0x400000000 on,
+//! several slots fail over together. One in a thousand of the other seeds
+//! also runs scripts on a large slot of a numbered database.
 
 pub(crate) mod backlog;
 pub(crate) mod cache;
 mod cluster;
 pub(crate) mod full_disks;
+pub(crate) mod neighbors;
 mod queue;
 pub(crate) mod slow_links;
 mod workload;
@@ -72,7 +74,13 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
     if cluster.workload.replies.is_some() {
-        let run = if slow_links::SEEDS.contains(&seed) { slow_links::run } else { full_disks::run };
+        let run = if slow_links::SEEDS.contains(&seed) {
+            slow_links::run
+        } else if neighbors::SEEDS.contains(&seed) {
+            neighbors::run
+        } else {
+            full_disks::run
+        };
         let report = cluster.without_loss(|it| run(it, rng));
         return RunSummary { hash: cluster.now.as_nanos(), report };
     }
@@ -142,7 +150,10 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
 ///
 /// Panics with the name of the first event that was too rare.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
-    if report.sum("checked: requests on slow links") > 0 {
+    if report.sum("checked: requests on slow links")
+        + report.sum("checked: requests of neighboring slots")
+        > 0
+    {
         return;
     }
     if report.sum("checked: requests on small disks") > 0 {

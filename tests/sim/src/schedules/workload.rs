@@ -83,8 +83,9 @@ pub(super) struct Workload {
 impl Workload {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, "workload");
-        let has_large_values =
-            full_disks::SEEDS.contains(&seed) || slow_links::SEEDS.contains(&seed);
+        let has_large_values = [full_disks::SEEDS, slow_links::SEEDS, super::neighbors::SEEDS]
+            .iter()
+            .any(|it| it.contains(&seed));
         Self {
             untagged_percent: [0, 30, 95][rng.usize(..3)],
             read_percent: [0, 0, 70][rng.usize(..3)],

@@ -342,7 +342,7 @@ impl Host for SlotHost<'_> {
     }
 
     fn on_fetched<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.view().on_fetched(keys);
+        self.shards.by_token(self.slot.first()).on_fetched(self.slot, keys);
     }
 
     fn ensure_merged(&mut self, node: NodeId, since: Instant) -> bool {

@@ -68,8 +68,15 @@ pub(crate) struct BatchAccess {
     pub(crate) witnesses: KeyList,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.
     pub(crate) absent: KeyList,
-    /// The pages that were found missing or outdated, and when they were last fetched.
-    bad_pages: FxHashMap<Token, WallTime>,
+    /// The pages that were found missing or outdated, in any slot of the shard.
+    bad_pages: FxHashMap<Token, BadPage>,
+}
+
+#[derive(Clone, Copy)]
+enum BadPage {
+    /// A command with this time waits for it. A task keeps its time if the clock is set back.
+    Requested(WallTime),
+    Fetched(WallTime),
 }
 
 impl BatchAccess {
@@ -225,21 +232,29 @@ impl View {
         if !self.is_in_batch() || matches!(self.batch.current, Current::None) {
             return Error::Corrupt;
         }
-        let fetched_at = *self.batch.bad_pages.entry(key.token).or_insert(WallTime::EPOCH);
-        if self.now() < fetched_at + REFETCH_DELAY {
-            Error::Corrupt
-        } else {
-            self.batch.request(key)
+        let now = self.now();
+        let earlier = self.batch.bad_pages.get(&key.token);
+        if matches!(earlier, Some(BadPage::Fetched(at)) if now < *at + REFETCH_DELAY) {
+            return Error::Corrupt;
         }
+        self.batch.bad_pages.insert(key.token, BadPage::Requested(now));
+        self.batch.request(key)
     }
 
-    /// Records that the leader has fetched these keys from a quorum.
-    pub(crate) fn on_fetched<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
+    /// Records that the leader of `slot` has fetched these keys from a quorum.
+    pub(crate) fn on_fetched<'k>(&mut self, slot: Slot, keys: impl Iterator<Item = &'k [u8]>) {
         let (now, pages) = (self.now(), &mut self.batch.bad_pages);
         for key in keys.filter(|key| is_hidden(key)) {
-            pages.entry(self.token_key.token(key)).and_modify(|at| *at = now);
+            pages.entry(self.token_key.token(key)).and_modify(|page| {
+                let (BadPage::Requested(at) | BadPage::Fetched(at)) = *page;
+                *page = BadPage::Fetched(at.max(now));
+            });
         }
-        pages.retain(|_, at| now < *at + REFETCH_DELAY);
+        pages.retain(|token, page| match *page {
+            // The fetch of another slot may still be in flight.
+            BadPage::Requested(_) => token.slot() != slot,
+            BadPage::Fetched(at) => now < at + REFETCH_DELAY,
+        });
     }
 
     /// Returns true if the stored record of `key` has this version. Its value is not loaded. For a
