@@ -14,6 +14,8 @@ use crate::table::{Locator, SlotRef, Table, stamp_at};
 const TRIM_BATCH: usize = 256;
 /// A record cached for another store may use at most the memory limit divided by this.
 const CACHED_RECORD_DIVISOR: u64 = 16;
+/// A record with this many recent accesses may use half of the limit. A cold read counts twice.
+const HOT_FREQUENCY_MIN: u8 = 8;
 
 impl MemoryStorage {
     /// Creates a cache of at most `bytes_max` bytes for the store that has these options.
@@ -57,9 +59,10 @@ impl MemoryStorage {
     pub(crate) fn put_record(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
         self.reclaim(RECLAIM_PER_WRITE);
         let slot = self.table.find(token, mutation.key);
-        let bytes_max =
-            self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_RECORD_DIVISOR);
-        let is_large = Table::item_bytes(mutation) > bytes_max;
+        let (bytes, limit) =
+            (Table::item_bytes(mutation), self.memory_bytes_max.unwrap_or(u64::MAX));
+        let is_hot = || self.lfu.iter().any(|it| it.sketch.frequency(token) >= HOT_FREQUENCY_MIN);
+        let is_large = bytes > limit / CACHED_RECORD_DIVISOR && (bytes > limit / 2 || !is_hot());
         if is_large || self.apply_value(token, mutation, slot, now).is_err() {
             // An older record of the key must not stay in the cache.
             self.remove_record(token, mutation.key);

@@ -138,3 +138,18 @@ fn recovery_scans_at_most_the_last_segment() {
     assert_eq!((recovered.scanned_count, recovered.torn_bytes), (1, 0));
     assert_eq!(store.stats().key_count, 10_001);
 }
+
+#[test]
+fn large_record_is_cached_once_it_is_hot() {
+    let (mut fx, disk) = harness::Fixture::with_options(1, file_options(1 << 20, 1 << 20));
+    fx.set(b"key", &vec![7; 300_000]);
+    let is_cached = [1, 10].map(|read_count| {
+        for _ in 0..read_count {
+            fx.run_until_idle(&disk);
+            assert!(fx.read(b"key").unwrap().is_some());
+            (0..10).for_each(|_| fx.tick_after(Duration::from_secs(1)));
+        }
+        fx.stats().cache_bytes > 300_000
+    });
+    assert_eq!(is_cached, [false, true]);
+}
