@@ -40,7 +40,7 @@ impl<D: Disk> Wal<D> {
                 .as_mut()
                 .filter(|_| !matches!(priority, Priority::Client | Priority::Compaction))
             {
-                active.started_for = Some((bytes, self.now));
+                active.started_for = Some((bytes, None));
             }
         }
         if priority == Priority::Client {
@@ -55,11 +55,31 @@ impl<D: Disk> Wal<D> {
     /// further space. If compaction moved a half-empty segment there, the request would start another
     /// one, and so on forever.
     pub(in crate::file) fn awaits_admitted(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| {
-            active.started_for.is_some_and(|(bytes, at)| {
-                active.end < bytes && self.now < at + super::claims::RETRY_TIME
-            })
-        })
+        (self.active.as_ref())
+            .is_some_and(|it| it.started_for.is_some_and(|(bytes, _)| it.end < bytes))
+    }
+
+    /// Stops keeping the active segment if its request has not returned. Time in which the request may
+    /// be waiting for a write does not count, however slow the disk is.
+    pub(super) fn expire_admitted(&mut self) {
+        let Some(active) = &mut self.active else { return };
+        let Some((_, idle_since)) = &mut active.started_for else { return };
+        // On a full disk, attempts to create a file never end.
+        let is_write = |it: Purpose| {
+            matches!(
+                it,
+                Purpose::Commit
+                    | Purpose::Toc
+                    | Purpose::Header(_)
+                    | Purpose::Free(_)
+                    | Purpose::Ledger(_)
+            )
+        };
+        if self.operations.values().any(|(purpose, _)| is_write(*purpose)) {
+            *idle_since = None;
+        } else if self.now >= *idle_since.get_or_insert(self.now) + super::claims::RETRY_TIME {
+            active.started_for = None;
+        }
     }
 
     /// Closes the open commit if `bytes` more would make it too large.

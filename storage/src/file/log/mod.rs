@@ -95,8 +95,8 @@ struct ActiveSegment {
     end: usize,
     commit_index: u32,
     toc: TocBuilder,
-    /// The size of the record for which a request has started this segment, and when.
-    started_for: Option<(usize, Instant)>,
+    /// The size of the record for which a request has started this segment, and since when the WAL is idle.
+    started_for: Option<(usize, Option<Instant>)>,
 }
 
 /// The floor in the header being written, and in the last durable header.
@@ -492,6 +492,7 @@ impl<D: Disk> Wal<D> {
         if self.has_failed {
             return;
         }
+        self.expire_admitted();
         self.recheck_space();
         if self.is_backing_off() {
             return self.release_surplus();

@@ -497,3 +497,21 @@ fn buffer_pool_keeps_few_and_small_ones() {
     fx.run_until(|log| log.durable == log.position);
     assert!(fx.log.buffer_pool.iter().all(|buffer| buffer.capacity() <= 1 << 20));
 }
+
+#[test]
+fn admitted_record_outlasts_a_slow_disk() {
+    let (mut fx, bytes) = (Fixture::with_capacity(20), SEGMENT_BYTES / 2);
+    fx.append(bytes, Priority::Deletion).unwrap();
+    fx.run_until(Wal::is_quiescent);
+    while fx.log.admit(bytes, Priority::Deletion).is_err() {
+        fx.tick(TICK);
+    }
+    // No write completes during this time.
+    for _ in 0..100 {
+        fx.now = fx.now + Duration::from_secs(1);
+        fx.log.tick(fx.now);
+    }
+    assert!(fx.log.awaits_admitted());
+    (0..100).for_each(|_| fx.tick(Duration::from_secs(1)));
+    assert!(!fx.log.awaits_admitted(), "its request has not returned");
+}
