@@ -115,6 +115,8 @@ def overload(directory, binary):
             rate = re.findall(r"([\d.]+) requests per second", done.stdout) or [done.stderr.strip()]
             errors = re.findall(r"errorstat_(\S+)", nodes[0].client.must("INFO", "errorstats"))
             print(f"{test}: {rate[-1]} per second, {elections:.0f} elections, errors {errors}", flush=True)
+            if errors or done.returncode:
+                sys.exit("requests have failed")
 
 
 def start(cluster, size):

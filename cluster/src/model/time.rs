@@ -126,12 +126,14 @@ pub struct Now {
     pub wall: WallTime,
     /// The sub-millisecond part of the wall clock, in units of 1/65,536 ms.
     fraction: u16,
+    /// How much later than `at` the wall clock was read, in milliseconds, if that is significant.
+    pub wall_delay_ms: u32,
 }
 
 impl Now {
     /// Creates a reading with a wall clock resolution of one millisecond.
     pub const fn new(at: Instant, wall: WallTime) -> Self {
-        Self { at, wall, fraction: 0 }
+        Self { at, wall, fraction: 0, wall_delay_ms: 0 }
     }
 
     /// Creates a full-resolution reading whose wall time is `since_epoch` after the Unix epoch.
@@ -139,7 +141,7 @@ impl Now {
         let nanos = u64::from(since_epoch.subsec_nanos() % 1_000_000);
         let fraction = (nanos << Timestamp::FRACTION_BITS) / 1_000_000;
         let fraction = u16::try_from(fraction).expect("below one millisecond");
-        Self { at, wall: WallTime::EPOCH + since_epoch, fraction }
+        Self { at, wall: WallTime::EPOCH + since_epoch, fraction, wall_delay_ms: 0 }
     }
 
     /// Returns the wall time as the physical component of a version, to about 15 ns.

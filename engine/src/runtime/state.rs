@@ -38,6 +38,8 @@ pub(crate) struct CoreState {
     /// The time at which the latest mailbox message was received. Updated only with read leases,
     /// because a lease may expire between the start of the iteration and the message.
     pub(crate) last_message_at: Instant,
+    /// The wall clock just before `now` was read.
+    pub(crate) iteration_wall: gridkv_cluster::WallTime,
 }
 
 impl CoreState {

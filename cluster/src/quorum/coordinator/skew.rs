@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::congestion::Congestion;
 use crate::model::NodeId;
 use crate::model::time::{Instant, Now, WallTime};
 use crate::quorum::op::OpId;
@@ -89,6 +90,7 @@ pub(super) struct ClockSkew {
     last_sample: Option<(NodeId, Instant, Range<OpId>)>,
     /// A time at which the readings so far showed this node's clock to be neither ahead nor behind.
     pub(super) verified_at: Cell<Option<Now>>,
+    pub(super) congestion: Congestion,
 }
 
 impl ClockSkew {
@@ -145,8 +147,15 @@ impl ClockSkew {
         peer.is_overdue = false;
         peer.upper = Some((offset(peer.last_reading, sent_at), now));
         peer.round_trip = now.saturating_since(sent_at);
-        peer.shortest_round_trip =
-            Some(peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX)));
+        let shortest = peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX));
+        peer.shortest_round_trip = Some(shortest);
+        let delay = peer.round_trip.saturating_sub(shortest);
+        self.congestion.record(now, from, delay, self.peers.len());
+    }
+
+    #[inline]
+    pub(super) fn expire_congestion(&mut self, now: Instant) {
+        self.congestion.expire(now, self.peers.len());
     }
 
     /// Returns the time that the last reply from `node` took.
@@ -195,7 +204,7 @@ impl ClockSkew {
     /// Returns true if more than half of the peers with a recent reply are more than `drift_max`
     /// behind this node.
     pub(super) fn is_ahead(&self, now: Now, drift_max: Duration) -> bool {
-        let bound = offset(now.wall - drift_max, now.at);
+        let bound = offset(now.wall - drift_max, now.at) - Offset::from(now.wall_delay_ms);
         let uppers = self.peers.values().filter_map(|peer| peer.upper);
         let recent = uppers.filter(|(_, at)| now.at.saturating_since(*at) <= READING_TTL);
         is_true_for_most(recent.map(|(upper, _)| upper < bound))
@@ -278,6 +287,9 @@ mod tests {
         round_trip(&mut skew, 2, 1, 0, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
         assert!(skew.is_ahead(now(5, 3_600_000), DRIFT_MAX));
+        let mut late = now(5, 2_000);
+        late.wall_delay_ms = 2_000;
+        assert!(!skew.is_ahead(late, DRIFT_MAX), "a long iteration is no jump");
         assert_eq!(skew.confirming_peer_count(now(5, 0), DRIFT_MAX), 1);
         assert_eq!(skew.confirming_peer_count(now(5, 3_600_000), DRIFT_MAX), 0);
     }

@@ -169,7 +169,7 @@ pub(crate) struct Execution {
     copied_at: WallTime,
     changed_at: WallTime,
     /// True if it has started over because of expiry or eviction. Its cores then make no other writes,
-    /// and their time for expiry stands still, so that this cannot happen again.
+    /// and their time for expiry stands still. It can happen again only until a lowered memory limit is met.
     pub(crate) stops_time: bool,
 }
 

@@ -164,7 +164,8 @@ impl<D: Driver> EventLoop<'_, D> {
         polled.expect("the data ring is valid");
         state.io.reap_workers();
         state.counters.iteration_count += 1;
-        state.now = Instant::now();
+        state.refresh_wall_time();
+        (state.iteration_wall, state.now) = (state.routing.wall, Instant::now());
         let stalls = Rc::clone(&state.recorder.stalls);
         let mut submit_time = Duration::ZERO;
         if wait == Wait::No {
@@ -172,7 +173,6 @@ impl<D: Driver> EventLoop<'_, D> {
             stalls.record(Phase::Kernel, submit_time);
         }
         let mut stopwatch = Stopwatch::start(state.now);
-        state.refresh_wall_time();
         // A client that another core has answered directly may have sent its next request.
         let is_mail_first = state.core.has_return_paths() && !self.mailbox.is_empty();
         let received = is_mail_first.then(|| self.handle_messages());

@@ -1,9 +1,14 @@
 //! Keeps the shards supplied with the time, and publishes their changes.
 
+use std::time::Duration;
+
 use gridkv_cluster::{Instant, Now};
 
 use crate::clock::{since_epoch, wall_time};
 use crate::runtime::state::CoreState;
+
+/// Later in an iteration, a second clock is read to tell its duration from a jump of the wall clock.
+const WALL_DELAY_MIN: Duration = Duration::from_millis(5);
 
 impl CoreState {
     /// Returns the monotonic time of the current iteration, on the stores' clock.
@@ -15,7 +20,12 @@ impl CoreState {
     /// Returns the time of the current iteration for state machines, with a fresh wall clock
     /// reading.
     pub(crate) fn time(&self) -> Now {
-        Now::precise(self.instant(), since_epoch())
+        let mut now = Now::precise(self.instant(), since_epoch());
+        if now.wall > self.iteration_wall + WALL_DELAY_MIN {
+            let delay = self.now.max(self.last_message_at).elapsed();
+            now.wall_delay_ms = delay.as_millis().try_into().unwrap_or(u32::MAX);
+        }
+        now
     }
 
     /// Updates the wall clock time of the shards and the router.

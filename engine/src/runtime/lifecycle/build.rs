@@ -74,6 +74,7 @@ pub(super) fn build_core<D: Driver>(
         now,
         alarms: Default::default(),
         last_message_at: now,
+        iteration_wall: gridkv_cluster::WallTime::EPOCH,
     };
     D::new(state, ring)
 }
