@@ -12,7 +12,7 @@ use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
-use gridkv_cluster::topology::{Change, Survey};
+use gridkv_cluster::topology::{Change, Refusal, Survey};
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
@@ -36,9 +36,12 @@ use crate::backup::snapshot::settle::is_settled;
 use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::node::{CONTROL_CORE, Node};
 
+/// The silence after which a call fails, unless its node is responsive and its connection is open.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the remaining nodes are awaited once enough have replied.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+/// The pause before work that has lacked a majority is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, needed: 1 } };
 /// Maximum number of calls in flight, per direction.
@@ -48,7 +51,12 @@ pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
-    deadline: Instant,
+    node: NodeId,
+    /// When it was sent, or when its link last delivered part of a long frame.
+    progress_at: Instant,
+    received_bytes: u64,
+    /// How long a responsive node may be silent.
+    patience: Duration,
     /// Dropped to fail the call with [`NO_REPLY`].
     reply_to: oneshot::Sender<CallReply>,
     /// The link on which the reply must arrive.
@@ -74,6 +82,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
     let address = cluster_state.topology.by_node(node).ok_or(NO_REPLY)?.address;
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
+        let patience = quorum_timeout(host).unwrap_or_default();
         host.with_control(|control, context| {
             if control.calls.pending.len() >= CALL_COUNT_MAX {
                 return;
@@ -82,8 +91,15 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             let id = control.calls.last_id;
             let target = Target { node: Some(node), address, shard: CONTROL };
             let link = context.links.dial(target);
-            let deadline = context.now.at + CALL_TIMEOUT;
-            control.calls.pending.insert(id, PendingCall { deadline, reply_to: sender, link });
+            let pending = PendingCall {
+                node,
+                progress_at: context.now.at,
+                received_bytes: 0,
+                patience,
+                reply_to: sender,
+                link,
+            };
+            control.calls.pending.insert(id, pending);
             context.links.send_frame(link, Kind::Call, call.encode(id));
         });
     };
@@ -91,9 +107,21 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
     receiver.await.map_err(|_| NO_REPLY)
 }
 
-/// Commits a topology change that removes all keys, then waits until every reachable member has
-/// applied it. A minority that is suspected or does not do so in time counts as unreachable.
-pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
+/// Returns `None` if this node is not a member.
+fn quorum_timeout(host: &mut PeerHost) -> Option<Duration> {
+    let replication = host.replication()?;
+    replication.state()?.local.map(|_| replication.quorum_timeout())
+}
+
+/// Pauses after an attempt that has lacked a majority. Returns false instead if the quorum timeout
+/// has passed since the first one.
+pub(super) async fn await_retry(handle: &Handle, started_at: std::time::Instant) -> bool {
+    let timeout = handle.caller().on_core(CONTROL_CORE, quorum_timeout).await.ok().flatten();
+    Some(started_at.elapsed()) < timeout && pause(handle, RETRY_INTERVAL).await.is_ok()
+}
+
+/// Commits a topology change that removes all keys below the returned version.
+async fn propose_flush(handle: &Handle) -> Result<Version, Error> {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         let now = host.state().time();
@@ -108,6 +136,23 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         Failure::Refused(refusal) => Error::TopologyRefused { refusal },
         Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
     })?;
+    Ok(version)
+}
+
+/// Removes all keys, then waits until every reachable member has done so. A minority that is suspected
+/// or is late counts as unreachable. It waits for a majority as long as the flush `is_wanted`.
+pub(crate) async fn clear_cluster(
+    handle: &Handle,
+    is_wanted: impl Fn() -> bool,
+) -> Result<(), Error> {
+    let started_at = std::time::Instant::now();
+    let version = loop {
+        match propose_flush(handle).await {
+            Err(Error::TopologyRefused { refusal: Refusal::NoMajority })
+                if await_retry(handle, started_at).await && is_wanted() => {}
+            result => break result?,
+        }
+    };
     let deadline = std::time::Instant::now() + CALL_TIMEOUT;
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     let mut cleared = BTreeSet::new();
@@ -161,9 +206,26 @@ impl PeerHost {
 }
 
 impl Control {
-    /// Abandons calls that have timed out.
-    pub(super) fn expire_calls(&mut self, now: Instant) {
-        self.calls.pending.retain(|_, pending| pending.deadline > now);
+    /// Abandons calls that have timed out. A reply that is arriving on a slow link is awaited, because
+    /// a repetition would only queue behind it.
+    pub(super) fn expire_calls(&mut self, context: &mut ControlContext<'_>) {
+        let state = self.cluster_state.as_ref();
+        self.calls.pending.retain(|_, call| {
+            let link = context
+                .links
+                .get_mut(call.link)
+                .filter(|it| it.is_open() && !call.reply_to.is_closed());
+            if let Some(bytes) = link.as_ref().and_then(|it| it.position_in_frame())
+                && std::mem::replace(&mut call.received_bytes, bytes) != bytes
+            {
+                call.progress_at = context.now.at;
+            }
+            let is_up = state.is_some_and(|it| {
+                it.alive.contains(&call.node) && !it.suspected.contains(&call.node)
+            });
+            let silence = context.now.at.saturating_since(call.progress_at);
+            silence < CALL_TIMEOUT || (is_up && link.is_some() && silence < call.patience)
+        });
     }
 
     /// Handles an incoming call or a reply.

@@ -26,7 +26,7 @@ use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_storage::atomic_file::replace_with_spare;
 use gridkv_storage::directory::{MEMBER_CATALOG, TOPOLOGY};
 
-use super::calls::call;
+use super::calls::{await_retry, call};
 use super::host::PeerHost;
 use super::start::ClusterNode;
 use crate::api::handle::Handle;
@@ -219,19 +219,23 @@ pub(crate) enum Goal {
 /// Exchanges entries with the other members. Returns true if a majority took part. A goal that needs
 /// one waits for up to the quorum timeout.
 pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
-    let started_at = Instant::now();
-    let patience = |host: &mut PeerHost| {
-        let replication = host.replication()?;
-        replication.state()?.local.map(|_| replication.quorum_timeout())
-    };
+    reconcile_while(handle, goal, || goal != Goal::Publish).await
+}
+
+/// Like [`reconcile`], but waits only as long as the result `is_wanted`.
+pub(crate) async fn reconcile_while(
+    handle: &Handle,
+    goal: Goal,
+    is_wanted: impl Fn() -> bool,
+) -> bool {
+    let (started_at, mut has_waited) = (Instant::now(), false);
     while !exchange_with_all(handle, goal).await {
-        let patience = handle.caller().on_core(CONTROL_CORE, patience).await.ok().flatten();
-        if goal == Goal::Publish || Some(started_at.elapsed()) >= patience {
+        has_waited = is_wanted() && await_retry(handle, started_at).await;
+        if !has_waited {
             return false;
         }
-        sleep(RETRY_INTERVAL).await;
     }
-    true
+    !has_waited || is_wanted()
 }
 
 /// Exchanges entries with all live members concurrently. Returns true if a majority took part.

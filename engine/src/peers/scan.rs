@@ -12,15 +12,11 @@ use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::calls::gather;
-use super::host::PeerHost;
 use crate::api::handle::Handle;
-use crate::runtime::node::CONTROL_CORE;
 
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
 /// it from retrying forever.
 const ATTEMPT_COUNT_MAX: usize = 16;
-/// The interval at which a step is repeated while too few replicas reply.
-const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Runs one scan step starting at `from`. With `scope`, returns only the keys of those slots.
 pub(crate) async fn step_by_token(
@@ -84,14 +80,11 @@ pub(super) async fn run_step_with(
             step.has_quorum(is_selected)
         };
         gather(handle, nodes, &convert(call), on_reply).await?;
-        let timeout = |host: &mut PeerHost| host.replication().map(|it| it.quorum_timeout());
         if step.is_outdated(&handle.caller().cluster_state().await?) {
             attempt_count += 1;
-        } else if step.lacks_replies(is_selected)
-            && Some(started_at.elapsed()) < handle.caller().on_core(CONTROL_CORE, timeout).await?
+        } else if !step.lacks_replies(is_selected)
+            || !super::calls::await_retry(handle, started_at).await
         {
-            super::calls::pause(handle, RETRY_INTERVAL).await?;
-        } else {
             return Ok((step, exported));
         }
     }

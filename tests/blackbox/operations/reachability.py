@@ -1,4 +1,4 @@
-"""One broken link between two members, and a member that returns far behind. Usage: reachability.py GRIDKV"""
+"""A broken link, slow links, and a member that returns far behind. Usage: reachability.py GRIDKV"""
 
 import sys
 import time
@@ -64,11 +64,27 @@ def restart_waits_for_catch_up(cluster):
     expect(set(lengths) == {len(value)}, f"a ready member lacks {lengths.count(0)} keys")
 
 
+def scan_outlasts_slow_links(cluster):
+    """Each reply of a member takes several seconds, and is requested only once."""
+    client, keys = cluster.nodes[0].connect(), [f"{number:020000}" for number in range(100)]
+    client.must("SELECT", 1)
+    for key in keys:
+        client.must(*at("all", "SET", key, ""))
+    cluster.limit_bandwidth(4)
+    before = cluster.sent_bytes()
+    expect(sorted(client.must("KEYS", "*")) == keys, "a scan misses a key")
+    ratio = (cluster.sent_bytes() - before) / sum(map(len, keys))
+    print(f"a scan has sent {ratio:.1f} times the size of its keys")
+    expect(ratio < 4, "the keys were sent repeatedly")
+    cluster.limit_bandwidth(10_000)
+
+
 def main():
     with Cluster(sys.argv[1], 3, "file") as cluster:
         cluster.start(hosts=cluster.create_hosts(), **UNTUNED | dict(cores=2, pinned="false", sync_log="1MiB"))
         messages_pass_a_broken_link(cluster)
         cluster.settle()
+        scan_outlasts_slow_links(cluster)
         restart_waits_for_catch_up(cluster)
 
 

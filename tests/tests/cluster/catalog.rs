@@ -100,8 +100,10 @@ fn cluster_adopts_libraries_of_a_standalone_node() {
 fn deleted_user_stays_deleted() {
     let (_directory, file) = temp_path("users.acl");
     std::fs::write(&file, "user old on >a +@all\n").unwrap();
-    let mut cluster =
-        Cluster::start_ready(3, &Spec::memory().failing_fast().with(&format!("--acl-file {}", utf8(&file))));
+    let mut cluster = Cluster::start_ready(
+        3,
+        &Spec::memory().failing_fast().with(&format!("--acl-file {}", utf8(&file))),
+    );
     let (mut admin, mut old) = (cluster.members[0].connect(), cluster.members[1].connect());
     old.cmd_ok("AUTH old a");
     admin.cmd_ok("ACL SETUSER new on >a ~k +get (+set ~j)");

@@ -78,3 +78,24 @@ fn clients_that_should_move_see_no_error() {
         operator.cmd_text("INFO clients").contains("connected_clients:1\r")
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn administration_waits_until_its_client_leaves() {
+    let mut cluster = lone_member("2");
+    let node = &mut cluster.members[0];
+    let mut flusher = node.connect();
+    flusher.send(&["FLUSHALL"]);
+    // The first flush has made an attempt once the second one has failed.
+    for line in ["ACL SETUSER dropped", "FLUSHALL"] {
+        let mut leaving = node.connect();
+        assert_eq!(leaving.cmd_text("PING"), "PONG");
+        leaving.send_raw(&encode_line(line));
+        leaving.shutdown_write();
+        let (reply, end) = leaving.read_to_end();
+        assert!(end == ReadEnd::Closed && (reply.is_empty() || reply.starts_with(b"-NOQUORUM")));
+    }
+    cluster.members[1].start();
+    assert_eq!(flusher.reply(), ok());
+    assert_eq!(["LLEN jobs", "ACL USERS"].map(|it| flusher.cmd_text(it)), ["0", "default"]);
+}

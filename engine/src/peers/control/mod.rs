@@ -90,7 +90,7 @@ pub(crate) struct Control {
     /// Cores that have not received the latest cluster state.
     stale_cores: BTreeSet<usize>,
     /// The latest cluster state, to be sent to all cores.
-    cluster_state: Option<Box<ClusterState>>,
+    pub(super) cluster_state: Option<Box<ClusterState>>,
     pub(super) migration: Option<Migration>,
     /// Bytes that anti-entropy had fetched when the migration started.
     fetched_bytes_at_start: Arc<AtomicU64>,
@@ -187,7 +187,7 @@ impl Control {
         self.seeds.tick(context.now.at, context.node, self.member.needs_seeds());
         self.propose_bans(context);
         self.close_unproven_links(context);
-        self.expire_calls(context.now.at);
+        self.expire_calls(context);
     }
 
     /// Sends the latest cluster state to the cores that do not have it yet.

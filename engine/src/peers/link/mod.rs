@@ -159,6 +159,11 @@ impl Link {
         self.failure_count > 0 && !self.is_open()
     }
 
+    /// Returns the number of bytes received so far, if they end within a frame.
+    pub(super) fn position_in_frame(&self) -> Option<u64> {
+        self.reader.has_unread().then_some(self.traffic.bytes_in)
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.queued_bytes() > QUEUED_BYTES_MAX
     }

@@ -14,7 +14,7 @@ use gridkv_core::resp::failure::Failure;
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
-use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile};
+use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile, reconcile_while};
 use crate::server::users::{Change, Users};
 
 /// Replies OK to a successful change of the user table.
@@ -227,7 +227,7 @@ fn authorize(call: &TaskCall, users: &Users) -> Result {
 /// Reads the users from a majority, and authorizes the caller again. A member with outdated users
 /// could otherwise let a deleted user make a change that outlasts them.
 pub(super) async fn confirm_caller(call: &TaskCall) -> Result {
-    if !reconcile(&call.handle, Goal::Read).await {
+    if !reconcile_while(&call.handle, Goal::Read, || call.client.liveness.is_connected()).await {
         return Err(Failure::text("NOQUORUM this change needs a majority of the members"));
     }
     let users = &call.handle.node().server().users;

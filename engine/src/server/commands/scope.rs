@@ -58,6 +58,10 @@ impl Liveness {
         self.0.set(ConnectionState::Disconnected);
     }
 
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(self.0.get(), ConnectionState::Connected)
+    }
+
     /// Returns true if a scan should be aborted at `now` because its client is presumed gone.
     pub(crate) fn is_abandoned(&self, now: Instant) -> bool {
         match self.0.get() {

@@ -97,6 +97,7 @@ impl Server {
                 session.has_left = true;
                 if is_waiting && is_unread {
                     // Its remaining input has been waiting for a majority too.
+                    session.client.liveness.mark_disconnected();
                     session.begin_close();
                 }
             }

@@ -22,6 +22,7 @@ use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};
 use crate::api::handle::Handle;
 use crate::api::scan::step_at;
+use crate::peers::calls::clear_cluster;
 use crate::peers::redis_view::slot_map::SlotScope;
 use crate::peers::scan as replicated;
 use crate::server::commands::reply::ReplyExt as _;
@@ -261,8 +262,10 @@ fn check_flush_mode(call: &TaskCall) -> Result {
 /// one flushes all keys; the others find nothing to flush unless there was a write in between.
 pub(crate) async fn flush_all(call: TaskCall) -> Result {
     check_flush_mode(&call)?;
-    if !call.handle.is_replicated() || !replicated::is_empty(&call.handle).await? {
+    if !call.handle.is_replicated() {
         call.handle.clear().await?;
+    } else if !replicated::is_empty(&call.handle).await? {
+        clear_cluster(&call.handle, || call.client.liveness.is_connected()).await?;
     }
     call.reply_ok();
     Ok(())
