@@ -4,12 +4,14 @@
   all    all links between the hosts are cut
   link   one link is cut
   slow   the links carry 20 Mbit/s, and another client fills them with large values
+  freeze the first server is paused; not among the default faults
 
-The clients reach all hosts. Servers and libraries have their default settings. The suite fails if a worker exits, or
-if a job has not run when the workers become idle. The control is a Valkey primary with a replica and three Sentinels.
+The clients reach all hosts. Servers and libraries have their default settings, except for Dramatiq's socket timeout,
+which follows its guide. The suite fails if a worker exits, or if a job has not run when the workers become idle. The
+control is a Valkey primary with a replica and three Sentinels.
 
 Each program (*_jobs.*) runs as `add` and as `work`, and appends the numbers of its jobs to the file RAN. A job takes
-0.1 s until the file `drain` exists.
+0.3 s until the file `drain` exists.
 """
 
 import argparse
@@ -40,6 +42,8 @@ class Library:
 
         def start(role, i):
             variables = dict(REDIS_URL=f"redis://{entries[i].endpoint}/{database}", JOBS=str(options.jobs), RAN=str(self.log))
+            if name == "dramatiq" and not options.default_timeout:
+                variables["REDIS_URL"] += "?socket_timeout=30"
             if options.sentinel:
                 variables["SENTINELS"] = " ".join(entry.endpoint for entry in entries[i:] + entries[:i])
             environment = os.environ | variables | dict(PYTHONPATH=str(SOURCES))
@@ -69,10 +73,17 @@ def slow_links(cluster, server):
     cluster.limit_bandwidth(10_000)
 
 
+@contextlib.contextmanager
+def frozen(server):
+    server.pause()
+    yield
+    server.resume()
+
+
 def await_progress(libraries):
     for library, count in [(library, len(library.ran())) for library in libraries]:
-        expect(count + 60 < library.job_count, f"the backlog of {library.name} is used up; raise --jobs")
-        until(lambda: len(library.ran()) >= count + 60, f"jobs of {library.name} to run")
+        expect(count + 20 < library.job_count, f"the backlog of {library.name} is used up; raise --jobs")
+        until(lambda: len(library.ran()) >= count + 20, f"jobs of {library.name} to run")
 
 
 def run(cluster, options):
@@ -92,6 +103,7 @@ def run(cluster, options):
         all=lambda: [cluster.cut(itertools.combinations(hosts, 2))],
         link=lambda: [cluster.cut([hosts[:2]])],
         slow=lambda: [slow_links(cluster, servers[0])],
+        freeze=lambda: [frozen(servers[0])],
     )
     for name, seconds in itertools.product(options.faults, options.seconds):
         for fault in faults[name]():
@@ -109,6 +121,9 @@ def run(cluster, options):
         ran = library.ran()
         counts = f"never ran {library.missing_count()}, ran twice {len(ran) - len(set(ran))}"
         print(f"{library.name:9} jobs {options.jobs}, {counts}, worker exits {library.exit_count}")
+    if "dramatiq" in options.libraries:
+        servers[0].client("SELECT", options.libraries.index("dramatiq") + 1)
+        print("dramatiq  still stored:", servers[0].client("HLEN", "dramatiq:default.msgs"))
     return bool(missing or any(library.exit_count for library in libraries))
 
 
@@ -117,10 +132,11 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--valkey", action="store_true", help="measure Valkey instead of GridKV")
     parser.add_argument("--sentinel", action="store_true", help=f"use discovery, with {', '.join(WITH_SENTINEL)}")
+    parser.add_argument("--default-timeout", action="store_true", help="leave Dramatiq's socket timeout unchanged")
     parser.add_argument("--libraries", nargs="+", choices=PROGRAMS)
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
+    parser.add_argument("--faults", nargs="+", choices=[*FAULTS, "freeze"], default=FAULTS)
     parser.add_argument("--seconds", nargs="+", type=float, default=[2, 15])
-    parser.add_argument("--jobs", type=int, default=6_000)
+    parser.add_argument("--jobs", type=int, default=4_000)
     options = parser.parse_args()
     options.libraries = options.libraries or (WITH_SENTINEL if options.sentinel else list(PROGRAMS))
     with Cluster(options.binary, 3, "file") as cluster:

@@ -10,7 +10,7 @@ const server = SENTINELS ? { name: 'mymaster', sentinels: SENTINELS.split(' ').m
 const options = { connection: { db: Number(pathname.slice(1)), ...server } };
 
 async function run({ data: { i } }) {
-  if (!existsSync('drain')) await setTimeout(100);
+  if (!existsSync('drain')) await setTimeout(300);
   appendFileSync(RAN, `${i}\n`);
 }
 

@@ -3,14 +3,15 @@
 import os
 import sys
 import time
+from urllib.parse import urlsplit
 
 URL, SENTINELS = os.environ["REDIS_URL"], os.environ.get("SENTINELS", "").split()
-DATABASE = int(URL.rpartition("/")[2])
+DATABASE = int(urlsplit(URL).path[1:])
 
 
 def run(i):
     if not os.path.exists("drain"):
-        time.sleep(0.1)
+        time.sleep(0.3)
     with open(os.environ["RAN"], "a") as file:
         file.write(f"{i}\n")
 

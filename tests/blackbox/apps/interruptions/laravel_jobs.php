@@ -17,7 +17,7 @@ if ($argv[1] === 'add') {
 while (true) {
     $job = $queue->pop();
     if (!$job || !file_exists('drain')) {
-        usleep(100_000);
+        usleep(300_000);
     }
     if ($job) {
         file_put_contents(getenv('RAN'), $job->payload()['data'] . "\n", FILE_APPEND);

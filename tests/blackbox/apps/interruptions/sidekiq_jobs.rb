@@ -5,7 +5,7 @@ class Job
   include Sidekiq::Job
 
   def perform(i)
-    sleep 0.1 unless File.exist?("drain")
+    sleep 0.3 unless File.exist?("drain")
     File.write(ENV["RAN"], "#{i}\n", mode: "a")
   end
 end
