@@ -14,7 +14,7 @@ use crate::table::{Locator, SlotRef, Table, stamp_at};
 const TRIM_BATCH: usize = 256;
 /// A record cached for another store may use at most the memory limit divided by this.
 const CACHED_RECORD_DIVISOR: u64 = 16;
-/// A record with this many recent accesses may use half of the limit. A cold read counts twice.
+/// A record with this many recent accesses may use half of the limit. One read may count three times.
 const HOT_FREQUENCY_MIN: u8 = 8;
 
 impl MemoryStorage {
@@ -61,7 +61,13 @@ impl MemoryStorage {
         let slot = self.table.find(token, mutation.key);
         let (bytes, limit) =
             (Table::item_bytes(mutation), self.memory_bytes_max.unwrap_or(u64::MAX));
-        let is_hot = || self.lfu.iter().any(|it| it.sketch.frequency(token) >= HOT_FREQUENCY_MIN);
+        // The reads of a replica do not touch the cache, so each offer counts as an access.
+        let mut is_hot = || {
+            self.lfu.as_mut().is_some_and(|lfu| {
+                lfu.sketch.record(token);
+                lfu.sketch.frequency(token) >= HOT_FREQUENCY_MIN
+            })
+        };
         let is_large = bytes > limit / CACHED_RECORD_DIVISOR && (bytes > limit / 2 || !is_hot());
         if is_large || self.apply_value(token, mutation, slot, now).is_err() {
             // An older record of the key must not stay in the cache.

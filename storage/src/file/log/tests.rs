@@ -501,7 +501,9 @@ fn buffer_pool_keeps_few_and_small_ones() {
 #[test]
 fn admitted_record_outlasts_a_slow_disk() {
     let (mut fx, bytes) = (Fixture::with_capacity(20), SEGMENT_BYTES / 2);
-    fx.append(bytes, Priority::Deletion).unwrap();
+    while fx.append(bytes, Priority::Client).is_err() {
+        fx.tick(TICK);
+    }
     fx.run_until(Wal::is_quiescent);
     while fx.log.admit(bytes, Priority::Deletion).is_err() {
         fx.tick(TICK);

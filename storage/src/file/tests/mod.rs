@@ -141,7 +141,7 @@ fn recovery_scans_at_most_the_last_segment() {
 
 #[test]
 fn large_record_is_cached_once_it_is_hot() {
-    let (mut fx, disk) = harness::Fixture::with_options(1, file_options(1 << 20, 1 << 20));
+    let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));
     fx.set(b"key", &vec![7; 300_000]);
     let is_cached = [1, 10].map(|read_count| {
         for _ in 0..read_count {

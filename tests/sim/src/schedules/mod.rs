@@ -74,12 +74,10 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
     if cluster.workload.replies.is_some() {
-        let run = if slow_links::SEEDS.contains(&seed) {
-            slow_links::run
-        } else if neighbors::SEEDS.contains(&seed) {
-            neighbors::run
-        } else {
-            full_disks::run
+        let run = match seed {
+            _ if slow_links::SEEDS.contains(&seed) => slow_links::run,
+            _ if neighbors::SEEDS.contains(&seed) => neighbors::run,
+            _ => full_disks::run,
         };
         let report = cluster.without_loss(|it| run(it, rng));
         return RunSummary { hash: cluster.now.as_nanos(), report };
