@@ -110,6 +110,39 @@ fn waiting_requests_read_their_elements_once() {
     assert!(count <= 6 * BURST_CLIENT_COUNT as u64, "{count} reads");
 }
 
+/// Later tasks start while earlier ones end, and must not inherit their buffers.
+#[test]
+#[ignore = "slow"]
+fn waiting_tasks_inherit_no_buffers() {
+    let (_directory, data) = temp_path("data");
+    let server = ServerProcess::on_disk(&data, &format!("--cores 1 {SMALL_BUDGETS}"));
+    let mut client = server.connect();
+    client.allow_long_requests();
+    (0..600).for_each(|it| _ = client.cmd(&format!("SETRANGE {it} 799999 v")));
+    let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).expect("it runs");
+    let before = peak();
+    let replies =
+        client.pipeline((0..1_200).map(|it| format!("EXPIRE {} {}", it % 600, 1_000 + it)));
+    assert!(replies.iter().all(|it| *it == Value::Integer(1)));
+    let growth = peak().saturating_sub(before) >> 20;
+    assert!(growth < 100, "{growth} MiB");
+}
+
+#[test]
+#[ignore = "slow"]
+fn rereads_count_towards_the_script_timeout() {
+    let (_directory, data) = temp_path("data");
+    let server = ServerProcess::on_disk(
+        &data,
+        "--cores 1 --cache 1MiB --request-memory 8MiB --script-timeout 200ms",
+    );
+    let mut client = server.connect();
+    (0..5).for_each(|it| _ = client.cmd(&format!("SETRANGE {it} 3999999 v")));
+    let script = "for i = 1, 300 do redis.call('getbit', i % 5, 0) end";
+    client.send(&["EVAL", script, "0"]);
+    assert!(client.reply_text().contains("time limit"));
+}
+
 /// Reads 2,000 keys of 8 kB, which are about twice the cache.
 fn read_all(client: &mut Client) {
     let lengths = client.pipeline((0..2_000).map(|it| format!("STRLEN {it}")));

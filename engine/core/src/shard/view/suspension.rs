@@ -131,6 +131,8 @@ impl View {
     pub(crate) fn run_task<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<Output<T>> {
         self.task_mut().into_iter().for_each(|it| it.reads.take_found());
         let result = work(self);
+        // The next task would hold these without a charge, also while it waits for memory.
+        (self.scratch, self.aligned) = Default::default();
         let mut write_set = self.suspend_write_set();
         let writes = write_set.check().map(|()| write_set.take_writes());
         self.recycle_write_set(write_set);

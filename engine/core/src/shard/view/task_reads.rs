@@ -28,6 +28,8 @@ const GENERATION_BYTES: usize = 4 << 20;
 /// A driver requests no further records from disk in a round once they have this size.
 pub(crate) const LOADING_BYTES_MAX: usize = 8 << 20;
 const COPY_OVERHEAD_BYTES: usize = 128;
+/// The approximate CPU time that a store needs to load and verify a value again.
+const REREAD_NANOS_PER_BYTE: u64 = 1;
 
 /// What a request needs of a record. Each variant covers the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -204,7 +206,7 @@ pub(crate) struct Link {
     pub(crate) exchange: RefCell<Exchange>,
     /// The work that the task has charged with its last pause.
     pub(crate) work: Cell<usize>,
-    /// The CPU time of the completed steps.
+    /// The CPU time of the completed steps, and of loading dropped values again.
     pub(crate) cpu_time: Cell<Duration>,
     /// The memory of the copies of keys, without their values.
     pub(crate) key_bytes: Cell<usize>,
@@ -237,6 +239,8 @@ struct RecordCopy {
     found: Found,
     /// The broadest usage that it serves.
     usage: Usage,
+    /// True if the task has had the value.
+    was_dropped: bool,
 }
 
 pub(crate) struct TaskReads {
@@ -341,6 +345,7 @@ impl TaskReads {
     fn drop_values(&mut self) {
         for copy in coroutine::paced(self.copies[0].values_mut()) {
             if let Ok(Some(record)) = &mut copy.found {
+                copy.was_dropped |= !record.value.is_empty();
                 (record.value, copy.usage) = (Bytes::new(), Usage::Touch);
             }
         }
@@ -359,19 +364,25 @@ impl TaskReads {
             };
             if is_hidden(&read.key) {
                 self.generation_bytes += copy_bytes(&read, &found);
-                self.copies[1].insert(read.key, RecordCopy { found, usage });
+                self.copies[1].insert(read.key, RecordCopy { found, usage, was_dropped: false });
             } else {
-                self.insert_key(read.key, RecordCopy { found, usage });
+                self.insert_key(read, RecordCopy { found, usage, was_dropped: false });
             }
         }
     }
 
-    fn insert_key(&mut self, key: Vec<u8>, mut copy: RecordCopy) {
+    fn insert_key(&mut self, read: Read, mut copy: RecordCopy) {
+        let Read { key, stored_bytes, .. } = read;
         let key_bytes = COPY_OVERHEAD_BYTES + key.len();
         self.value_bytes += value_bytes(&copy.found);
         let entry = self.copies[0].entry(key);
         if let Entry::Occupied(earlier) = &entry {
             working_memory::release_copies(key_bytes);
+            if earlier.get().was_dropped {
+                // An endless script would otherwise spend nearly all its time outside its own steps.
+                let time = Duration::from_nanos(stored_bytes as u64 * REREAD_NANOS_PER_BYTE);
+                self.link.cpu_time.update(|total| total + time);
+            }
             if let (Ok(Some(earlier)), Ok(later)) = (&earlier.get().found, &copy.found)
                 && later.as_ref().is_none_or(|it| it.version != earlier.version)
             {
