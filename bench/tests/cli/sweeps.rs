@@ -29,7 +29,8 @@ fn each_combination_of_the_parameters_is_a_point() {
     // On an overloaded machine, a run this short may complete no request, or leave some unanswered.
     let is_measured = |run: &serde_json::Value| {
         let errors = ["error_replies", "unanswered", "unsent", "lost_connections"];
-        run["rate"].is_number() && errors.iter().all(|it| run["errors"][it].as_u64().unwrap() == 0)
+        run["rate"].as_f64() > Some(0.0)
+            && errors.iter().all(|it| run["errors"][it].as_u64().unwrap() == 0)
     };
     let has_best = points.iter().any(|it| it["runs"].as_array().unwrap().iter().all(is_measured));
     assert_eq!(report["best"][0].is_number(), has_best, "{report}");

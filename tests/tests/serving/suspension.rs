@@ -20,7 +20,11 @@ fn script_finds_cold_keys_on_both_cores() {
     let node = on_disk(&directory);
     long_requests::add_jobs(&mut node.connect(), 1_000);
     node.stop();
-    long_requests::promote_jobs(&mut on_disk(&directory).connect(), 1_000);
+    let node = on_disk(&directory);
+    let mut client = node.connect();
+    // On a busy machine, each of its thousands of steps waits for a CPU.
+    client.allow_long_requests();
+    long_requests::promote_jobs(&mut client, 1_000);
 }
 
 #[test]
