@@ -13,8 +13,6 @@ use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
-/// Visiting all active slots must not take most of an overloaded core's time.
-const OVERLOAD_TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between visits of the heads that need maintenance.
 pub(super) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a node is not asked to lead after it has failed to. Longer than a link takes to
@@ -171,8 +169,7 @@ impl<R: Request> Slots<R> {
             }
         } else {
             state.work = Some(work);
-            let interval = if self.is_overloaded { OVERLOAD_TICK_INTERVAL } else { TICK_INTERVAL };
-            self.active.insert(instance, || now.at + interval);
+            self.active.insert(instance, || now.at + TICK_INTERVAL);
         }
         *self.entry(instance) = Some(state);
         needs_loaded
@@ -203,10 +200,7 @@ impl<R: Request> Slots<R> {
     }
 
     /// Starts an event loop iteration: resumes deferred slots, and drops what has expired.
-    pub fn start_iteration(&mut self, now: Now, coordinator: &mut Coordinator) {
-        if self.is_overloaded != coordinator.check_overload(now.at) {
-            (self.is_overloaded, self.has_avoided_changed) = (!self.is_overloaded, true);
-        }
+    pub fn start_iteration(&mut self, now: Now, coordinator: &Coordinator) {
         self.runnable.append(&mut self.deferred);
         self.sent_piece_bytes = 0;
         if !coordinator.has_slow_link(now.at) {

@@ -22,7 +22,6 @@
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod clocks;
-mod congestion;
 mod deadlines;
 mod flow;
 mod hedging;

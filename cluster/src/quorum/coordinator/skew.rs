@@ -31,7 +31,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::congestion::Congestion;
 use crate::model::NodeId;
 use crate::model::time::{Instant, Now, WallTime};
 use crate::quorum::op::OpId;
@@ -90,7 +89,6 @@ pub(super) struct ClockSkew {
     last_sample: Option<(NodeId, Instant, Range<OpId>)>,
     /// A time at which the readings so far showed this node's clock to be neither ahead nor behind.
     pub(super) verified_at: Cell<Option<Now>>,
-    pub(super) congestion: Congestion,
 }
 
 impl ClockSkew {
@@ -147,15 +145,8 @@ impl ClockSkew {
         peer.is_overdue = false;
         peer.upper = Some((offset(peer.last_reading, sent_at), now));
         peer.round_trip = now.saturating_since(sent_at);
-        let shortest = peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX));
-        peer.shortest_round_trip = Some(shortest);
-        let delay = peer.round_trip.saturating_sub(shortest);
-        self.congestion.record(now, from, delay, self.peers.len());
-    }
-
-    #[inline]
-    pub(super) fn expire_congestion(&mut self, now: Instant) {
-        self.congestion.expire(now, self.peers.len());
+        peer.shortest_round_trip =
+            Some(peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX)));
     }
 
     /// Returns the time that the last reply from `node` took.
