@@ -76,6 +76,7 @@ fn resumed_member_notices_that_a_user_was_disabled() {
 fn transaction_resumes_with_the_lease() {
     let mut cluster = start();
     let (mut admin, mut client) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
+    client.allow_long_requests();
     let stages = (0..100).flat_map(|_| ["INCR count", "DBSIZE"]);
     client.pipeline(["MULTI"].into_iter().chain(stages).map(str::to_owned));
     client.send_raw(&encode_line("EXEC"));
