@@ -47,8 +47,9 @@ impl Client {
     pub fn try_connect(address: SocketAddr) -> std::io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, DEADLINE)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(DEADLINE))?;
-        stream.set_write_timeout(Some(DEADLINE))?;
+        // A reply that follows the default quorum timeout must not race with this one.
+        stream.set_read_timeout(Some(DEADLINE * 3))?;
+        stream.set_write_timeout(Some(DEADLINE * 3))?;
         Ok(Self { stream, input: Vec::new() })
     }
 

@@ -126,6 +126,7 @@ fn member_without_the_plan_is_not_admitted() {
     }
     let seed = new.members[0].address.to_string();
     new.members[2].arguments.extend(["--join".to_owned(), seed]);
+    new.set_all("--quorum-timeout", "0s");
     new.members.iter_mut().for_each(Member::start);
     new.members[0].wait_for_log(&["restored from different plans"]);
     new.members[2].wait_for_log(&["another member already has this"]);
