@@ -61,6 +61,8 @@
 //!   or a [slow link](crate::quorum::SlowStream) with that node delivers bytes.
 //! - **F6.** A core looks for a leader, and asks for an outcome, until the quorum timeout. Once it would
 //!   have failed without that, it sends no command whose client has left.
+//! - **F7.** While a core has a backlog and most peers reply late, timeouts grow with that delay, and only
+//!   they or a lost link replace a leader. A delay that is due to an interruption does not count.
 //!
 //! # Large batches
 //!

@@ -436,7 +436,7 @@ impl<H: Host> SlotDriver<'_, H> {
             self.replace_parts(None);
         }
         if let Some(since) = self.state.head.unsettled_since()
-            && since + SETTLE_DELAY <= self.now.at
+            && since + SETTLE_DELAY + self.node.coordinator.overload_allowance() <= self.now.at
             && self.check_voter().is_ok()
             && !self.is_shared
         {

@@ -13,11 +13,16 @@ use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
+/// Visiting all active slots must not take most of an overloaded core's time.
+const OVERLOAD_TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between visits of the heads that need maintenance.
 pub(super) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a node is not asked to lead after it has failed to. Longer than a link takes to
 /// fail.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
+/// A core has a backlog from this many active slots, or bytes of open batches (F7).
+const BUSY_SLOT_COUNT: usize = 16;
+const BUSY_BYTES: usize = 1 << 20;
 const SPARE_WORK_COUNT_MAX: usize = 1_024;
 
 /// What has happened to a slot.
@@ -169,7 +174,8 @@ impl<R: Request> Slots<R> {
             }
         } else {
             state.work = Some(work);
-            self.active.insert(instance, || now.at + TICK_INTERVAL);
+            let interval = if self.is_overloaded { OVERLOAD_TICK_INTERVAL } else { TICK_INTERVAL };
+            self.active.insert(instance, || now.at + interval);
         }
         *self.entry(instance) = Some(state);
         needs_loaded
@@ -200,7 +206,11 @@ impl<R: Request> Slots<R> {
     }
 
     /// Starts an event loop iteration: resumes deferred slots, and drops what has expired.
-    pub fn start_iteration(&mut self, now: Now, coordinator: &Coordinator) {
+    pub fn start_iteration(&mut self, now: Now, coordinator: &mut Coordinator) {
+        let is_busy = self.active_count() >= BUSY_SLOT_COUNT || self.batch_bytes() >= BUSY_BYTES;
+        if self.is_overloaded != coordinator.check_overload(now.at, is_busy) {
+            (self.is_overloaded, self.has_avoided_changed) = (!self.is_overloaded, true);
+        }
         self.runnable.append(&mut self.deferred);
         self.sent_piece_bytes = 0;
         if !coordinator.has_slow_link(now.at) {

@@ -54,7 +54,9 @@ impl<H: Host> SlotDriver<'_, H> {
             origin.requests.front().map(Request::arrived_at).or(origin.sync_requested_at)?;
         let since = origin.stalled_since.map_or(silent_since, |at| at.max(arrived_at));
         let patient_until = self.is_patient().then(|| since + config.quorum_timeout);
-        patient_until.max(Some(silent_since + config.request_timeout))
+        patient_until.max(Some(
+            silent_since + config.request_timeout + self.node.coordinator.overload_allowance(),
+        ))
     }
 
     /// Returns true if clients are waiting, and a majority is all that they lack (F6).

@@ -12,7 +12,7 @@ use crate::{Instant, NodeId, WallTime, probe};
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// Lengthens that interval on slow links, which the reports of many slots would otherwise fill.
+/// Lengthens that interval on slow links and under overload, to which the reports of many slots would add.
 const SLOW_LINK_FACTOR: u32 = 6;
 /// The time allowed for each unit of [`Attempt::pending_work`], which is
 /// written twice on each replica.
@@ -124,7 +124,7 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Reports to the origins that have heard nothing for `interval`.
     fn report_progress(&mut self, interval: Duration) {
         let patience = self.state.busy_until.saturating_since(self.now.at);
-        let is_slow = self.node.coordinator.has_slow_link(self.now.at);
+        let is_slow = self.slots.is_overloaded || self.node.coordinator.has_slow_link(self.now.at);
         let interval = if is_slow { interval * SLOW_LINK_FACTOR } else { interval };
         for index in 0..self.work.groups.len() {
             if self.now.at < self.work.groups[index].reported_at + interval {

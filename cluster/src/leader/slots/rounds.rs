@@ -270,7 +270,9 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn advance_round(&mut self) -> Result<bool> {
         let round = self.work.round.as_ref().expect("a round is in flight");
         let is_overdue = self.now.at
-            >= round.started.at.max(self.state.busy_until) + self.node.config.request_timeout;
+            >= round.started.at.max(self.state.busy_until)
+                + self.node.config.request_timeout
+                + self.node.coordinator.overload_allowance();
         let has_quorum = round.votes.has_quorum();
         match &round.phase {
             Phase::Prepare(heads) if has_quorum && !is_overdue => {

@@ -334,7 +334,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Ends the shared term if its batch has stayed unsettled. Returns true if it has ended.
     pub(super) fn end_stale_shared_term(&mut self) -> bool {
         let SlotState { head, leader, sharing, .. } = &mut *self.state;
-        let is_stale = head.unsettled_since().is_some_and(|it| it + SETTLE_DELAY <= self.now.at);
+        let delay = SETTLE_DELAY + self.node.coordinator.overload_allowance();
+        let is_stale = head.unsettled_since().is_some_and(|it| it + delay <= self.now.at);
         sharing.has_ended |= (is_stale && leader.is_none())
             || (head.promised.counter > 0 && !self.replicas.nodes().contains(&self.local));
         self.check_term();

@@ -16,6 +16,8 @@ use crate::wire::message::RequestId;
 
 /// How long a leader may be silent, in addition to the expected round trips, before it is replaced.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
+/// The allowance for overload is this many times the delay of replies, and fits as often into the quorum timeout.
+const OVERLOAD_FACTOR: u32 = 4;
 
 /// Replaces the attempt number in the ID of a round whose late votes do not concern its leader.
 const ALL_HAVE_VOTED: u8 = 1;
@@ -24,7 +26,23 @@ impl Coordinator {
     /// Returns the time after which `leader` counts as unresponsive, for work that takes
     /// `round_trip_count` round trips.
     pub fn leader_timeout(&self, leader: NodeId, round_trip_count: u32) -> Duration {
-        LEADER_TIMEOUT + self.round_trip(leader) * round_trip_count
+        LEADER_TIMEOUT + self.round_trip(leader) * round_trip_count + self.overload_allowance()
+    }
+
+    /// Returns the addition to timeouts while most peers reply late, and otherwise zero (F7).
+    pub fn overload_allowance(&self) -> Duration {
+        match self.skew.congestion.delay() {
+            Duration::ZERO => Duration::ZERO,
+            delay => (delay * OVERLOAD_FACTOR).min(self.config.quorum_timeout / OVERLOAD_FACTOR),
+        }
+    }
+
+    /// Updates [`Coordinator::overload_allowance`], given whether this core has a backlog. Returns true
+    /// if there is an allowance.
+    #[inline]
+    pub fn check_overload(&mut self, now: Instant, is_busy: bool) -> bool {
+        self.skew.tick_congestion(now, is_busy);
+        !self.overload_allowance().is_zero()
     }
 
     /// Returns the time to allow for one round trip to `node`.

@@ -22,6 +22,7 @@
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod clocks;
+mod congestion;
 mod deadlines;
 mod flow;
 mod hedging;

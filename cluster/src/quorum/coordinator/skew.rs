@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::congestion::Congestion;
 use crate::model::NodeId;
 use crate::model::time::{Instant, Now, WallTime};
 use crate::quorum::op::OpId;
@@ -44,6 +45,8 @@ const SEND_TIME_INTERVAL: Duration = Duration::from_millis(2);
 const SEND_TIMES_MAX: usize = 2_048;
 /// A peer whose round trips take longer than this, and longer than most others, counts as faulty.
 const OUTLIER_ROUND_TRIP: Duration = Duration::from_millis(100);
+/// A peer that answers none of its requests for this long was cut off or paused, not overloaded.
+const INTERRUPTION_MIN: Duration = Duration::from_millis(1_500);
 
 /// Difference between a wall clock and this node's monotonic clock, in milliseconds.
 type Offset = i64;
@@ -67,6 +70,8 @@ struct PeerClock {
     shortest_round_trip: Option<Duration>,
     /// True if a read has stopped waiting for the peer since that reply.
     is_overdue: bool,
+    /// The end of the last interruption. The delay of earlier requests says nothing about load.
+    resumed_at: Instant,
 }
 
 impl PeerClock {
@@ -89,6 +94,7 @@ pub(super) struct ClockSkew {
     last_sample: Option<(NodeId, Instant, Range<OpId>)>,
     /// A time at which the readings so far showed this node's clock to be neither ahead nor behind.
     pub(super) verified_at: Cell<Option<Now>>,
+    pub(super) congestion: Congestion,
 }
 
 impl ClockSkew {
@@ -143,10 +149,22 @@ impl ClockSkew {
         self.last_sample = Some((from, now, first..end));
         self.verified_at.set(None);
         peer.is_overdue = false;
+        if now >= peer.upper.map_or(sent_at, |(_, at)| at.max(sent_at)) + INTERRUPTION_MIN {
+            peer.resumed_at = now;
+        }
         peer.upper = Some((offset(peer.last_reading, sent_at), now));
         peer.round_trip = now.saturating_since(sent_at);
-        peer.shortest_round_trip =
-            Some(peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX)));
+        let shortest = peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX));
+        peer.shortest_round_trip = Some(shortest);
+        let delay = peer.round_trip.saturating_sub(shortest);
+        if sent_at >= peer.resumed_at {
+            self.congestion.record(now, from, delay, self.peers.len());
+        }
+    }
+
+    #[inline]
+    pub(super) fn tick_congestion(&mut self, now: Instant, is_busy: bool) {
+        self.congestion.tick(now, self.peers.len(), is_busy);
     }
 
     /// Returns the time that the last reply from `node` took.

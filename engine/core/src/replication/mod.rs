@@ -379,7 +379,7 @@ impl Replication {
         self.assert_drained();
         let has_started = !self.queued.is_empty();
         self.hosts.spent = 0;
-        self.slots.start_iteration(now, &self.coordinator);
+        self.slots.start_iteration(now, &mut self.coordinator);
         let has_expired = self.handle_timeouts(now, shards);
         let is_wait_over = self.waiting_deadline().is_some_and(|at| at <= now.at);
         if is_wait_over {
@@ -559,6 +559,7 @@ impl Replication {
         view.serves_reads =
             !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
         self.anti_entropy.on_view(now, &std::rc::Rc::new(view.clone()));
+        view.suspected.retain(|_| !self.slots.is_overloaded);
         // A node that is too slow to lead must still be repaired.
         view.suspected.extend(self.slots.avoided.keys());
         self.slots.on_view(now, &view);

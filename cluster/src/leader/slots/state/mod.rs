@@ -63,6 +63,8 @@ pub struct Slots<R: Request> {
     pub avoided: BTreeMap<NodeId, Instant>,
     /// Set when `avoided` has gained or lost a node.
     pub has_avoided_changed: bool,
+    /// True while most peers reply late. The suspicions of gossip then move no leadership (F7).
+    pub is_overloaded: bool,
     /// The results for plain writes that have asked for a leader.
     pub found_leaders: Vec<(OpId, Result<(), OpError>)>,
     /// The coordinator's clock error, once it has been computed for the current event.
@@ -549,6 +551,7 @@ impl<R: Request> Slots<R> {
             rng,
             avoided: BTreeMap::new(),
             has_avoided_changed: false,
+            is_overloaded: false,
             found_leaders: Vec::new(),
             clock_check: None,
             leases_expire_at: Instant::ZERO,
