@@ -8,6 +8,7 @@ use std::ops::Range;
 use rkyv::with::Map;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::abridgment::Abridgment;
 use super::cohort::{Base, FirstTerm, Instance, SlotList};
 use super::parts::Parts;
 use crate::model::archive::{List, Nested, Packed, Rest, Unaligned, pack_with, packed};
@@ -490,6 +491,8 @@ pub enum Message<'a> {
         #[rkyv(with = Nested)]
         message: &'a [u8],
     },
+    /// Stands for an `Accept` or a `Piece` (D3). Needs [`VERSION_ABRIDGED`](crate::wire::VERSION_ABRIDGED).
+    Abridged(#[rkyv(with = Nested)] Abridgment<'a>),
 }
 
 /// A message in an envelope.

@@ -83,6 +83,8 @@
 //! - **D2.** A replica logs those deltas in its head, and applies them to its store's records after a
 //!   restart. Before another write replaces such a record, or it is removed, the replica logs the whole head.
 //!   If a base is gone nonetheless, the head counts as damaged.
+//! - **D3.** The first copy of a long batch or part for an origin [omits](Abridgment) the long
+//!   arguments of that origin's group. If the origin no longer has that group, it gets the whole message.
 //!
 //! # Shared batches
 //!
@@ -116,6 +118,7 @@
 //! - **G3.** While a batch below a snapshot's cut is open, a replica defers records of its keys from
 //!   above the cut. A superseded record is not logged, so the snapshot would lack part of the batch.
 
+mod abridgment;
 mod changes;
 mod cohort;
 mod head;
@@ -128,6 +131,7 @@ pub mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use self::abridgment::{Abridgment, Gap};
 pub use self::changes::{Changes, StoredHead};
 pub use self::cohort::{Attachment, Base, FirstTerm, Instance, SlotList};
 pub use self::head::Head;

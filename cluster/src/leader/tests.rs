@@ -157,6 +157,13 @@ fn large_and_shared_messages() -> Vec<Message<'static>> {
         },
         Message::PromisedExcept(list([slot])),
         Message::Excluded(list([slot])),
+        Message::Abridged(Abridgment {
+            group: 8,
+            checksum: 9,
+            is_request: true,
+            gaps: list([Gap { distance: 1, command: 0, argument: 2 }]),
+            rest: b"end",
+        }),
     ]
 }
 

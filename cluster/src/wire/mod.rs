@@ -63,6 +63,9 @@ pub const VERSION_MIN: u16 = 26;
 /// The first version in which pub/sub messages are numbered, and can be relayed.
 pub const VERSION_RELAY: u16 = 27;
 
+/// The first version in which a leader may omit the values that a replica has sent itself.
+pub const VERSION_ABRIDGED: u16 = 27;
+
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;

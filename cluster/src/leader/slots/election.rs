@@ -72,6 +72,7 @@ impl<H: Host> SlotDriver<'_, H> {
             excluded: excluded.bytes().to_vec(),
             commands: packed,
             long_command: None,
+            sent_part_count: 0,
             command_count,
             slots: slots.0.to_vec(),
             attempt: Default::default(),

@@ -115,6 +115,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 let patience = Duration::from_millis(patience_ms.into());
                 self.on_working(sender.node, id, deadline, patience);
             }
+            Message::Abridged(abridgment) => self.on_abridged(sender, id, abridgment),
             Message::Offer { transfer, bytes } => self.on_offer(sender, id, transfer, bytes),
             Message::Pull { transfer, index } => {
                 self.queue_pull(Pull { sender, id, transfer, index });

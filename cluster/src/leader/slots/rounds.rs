@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::outbox::Address;
 use super::state::{InFlight, PendingGroup, Phase};
 use super::{Attempt, Current, Host, SlotDriver};
+use crate::leader::abridgment::ABRIDGED_BYTES_MIN;
 use crate::leader::{
     Ballot, Changes, Decline, HeadState, LeaderBatch, Message, Records, SlotList, Witnesses,
 };
@@ -140,9 +141,21 @@ impl<H: Host> SlotDriver<'_, H> {
                 )
             }
         };
+        let id = round.votes.id;
+        let is_long = changes.is_some_and(|it| it.records.bytes().len() >= ABRIDGED_BYTES_MIN);
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
-            self.slots.outbox.push(to, instance, round.votes.id, &request);
+            let group = is_long.then(|| self.group_to_abridge(node)).flatten();
+            let mut send =
+                |request: &Message<'_>| self.slots.outbox.push(to, instance, id, request);
+            let Some(group) = group.map(|index| &mut self.work.groups[index]) else {
+                send(&request);
+                continue;
+            };
+            if group.abridge(&request, send) {
+                // The origin drops its values with the reply, which must therefore follow the batch.
+                group.sender.reply_to = to;
+            }
         }
     }
 

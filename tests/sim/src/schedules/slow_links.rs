@@ -104,7 +104,7 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
     let (buffers, read_at) = (BTreeMap::new(), cluster.now);
     cluster.slow_links = Some(Links { bytes_per_second, buffers, read_at, sent_bytes: 0 });
     let burst = Burst {
-        command: ["SET", "APPEND"][rng.usize(..2)],
+        command: ["SET", "SET", "APPEND", "RPUSH"][rng.usize(..4)],
         value_bytes: [20_000, 500_000, 500_000, 2_000_000, 6_000_000][rng.usize(..5)],
         tag_count: [0, 0, 1, 4][rng.usize(..4)],
         node_count: [1, 3][rng.usize(..2)],
@@ -112,15 +112,15 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
     };
     cluster.log(|| format!("{burst:?} at {bytes_per_second} bytes per second"));
     let count = cluster.run_burst(&burst, rng);
-    // A command may travel to its leader first.
-    let is_plain = (burst.command, burst.tag_count) == ("SET", 0);
-    let needed = count * burst.value_bytes * (cluster.node_count() - 1 - usize::from(is_plain));
+    // Each value reaches the two other replicas once, even if it travels to its leader first (D3).
+    let needed = count * burst.value_bytes * (cluster.node_count() - 2);
     let sent = cluster.bytes_until_quiet();
     assert!(sent <= needed + needed / 5, "{burst:?} sends {sent} bytes instead of {needed}");
     let sent = cluster.bytes_until_quiet();
     assert!(sent <= IDLE_BYTES_MAX, "an idle cluster sends {sent} bytes after {burst:?}");
     let mut report = Report::default();
-    let read_count = cluster.run_burst(&Burst { command: "GET", ..burst }, rng);
+    let command = if burst.command == "RPUSH" { "LPOP" } else { "GET" };
+    let read_count = cluster.run_burst(&Burst { command, ..burst }, rng);
     report.add("checked: requests on slow links", (count + read_count) as u64);
     report
 }
@@ -130,13 +130,14 @@ impl Cluster {
     fn run_burst(&mut self, burst: &Burst, rng: &mut Rng) -> usize {
         let (count, value) = (BURST_BYTES / burst.value_bytes, vec![7; burst.value_bytes]);
         let (mut started, mut finished, end) = (0, 0, self.now + Duration::from_secs(300));
+        let is_read = matches!(burst.command, "GET" | "LPOP");
         while finished < count {
             assert!(self.now < end, "{burst:?} never finishes");
             if started < count.min(finished + burst.in_flight_max) {
                 let tag = started.checked_rem(burst.tag_count).map(|it| format!("{{{it}}}"));
                 let key = format!("{}{started}", tag.unwrap_or_default());
                 let args = [burst.command.as_bytes(), key.as_bytes(), &value];
-                let args = &args[..args.len() - usize::from(burst.command == "GET")];
+                let args = &args[..args.len() - usize::from(is_read)];
                 self.drive(rng.usize(..burst.node_count), |core, _, _| {
                     started += usize::from(
                         !core.is_full() && core.request(started as u64, args, Level::Quorum),
@@ -145,7 +146,7 @@ impl Cluster {
             }
             self.step();
             for reply in self.workload.replies.iter_mut().flat_map(std::mem::take) {
-                let bytes_min = if burst.command == "GET" { burst.value_bytes } else { 1 };
+                let bytes_min = if is_read { burst.value_bytes } else { 1 };
                 let is_right = matches!(&reply.1, Completion::Command(Ok(it)) if it.len() > bytes_min && it[0] != b'-');
                 assert!(is_right, "a request of {burst:?} fails: {reply:?}");
                 finished += 1;

@@ -345,6 +345,8 @@ pub(super) struct PendingGroup<R: Request> {
     /// Replaces `commands` if they have arrived in pieces.
     pub(super) long_command: Option<Bytes>,
     pub(super) command_count: usize,
+    /// The number of parts that the origin has been sent once (D3).
+    pub(super) sent_part_count: u32,
     /// A [`SlotList`](crate::leader::SlotList).
     pub(super) slots: Vec<u8>,
     /// The state of the first command of a remote group.

@@ -10,7 +10,7 @@ use gridkv_cluster::leader::slots::{
     Address, ENVELOPE_BYTES, ENVELOPE_ID, Event, Node, Sender, SyncPoint,
 };
 use gridkv_cluster::leader::{
-    Decline, Head, HeadState, Instance, LeaderBatch, Message, SlotMessage,
+    Abridgment, Decline, Head, HeadState, Instance, LeaderBatch, Message, SlotMessage,
 };
 use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::model::mutation;
@@ -319,6 +319,7 @@ impl Replication {
             Message::Prepare(_)
             | Message::PrepareFirst { .. }
             | Message::Accept { .. }
+            | Message::Abridged(Abridgment { is_request: true, .. })
             | Message::Confirm { .. }
             | Message::Fetch { .. } => Message::Refused(Reason::Epoch),
             _ => return,
