@@ -148,7 +148,7 @@ pub(crate) async fn clear_cluster(
     let started_at = std::time::Instant::now();
     let version = loop {
         match propose_flush(handle).await {
-            Err(Error::TopologyRefused { refusal: Refusal::NoMajority })
+            Err(Error::TopologyRefused { refusal: Refusal::NoMajority | Refusal::Busy })
                 if await_retry(handle, started_at).await && is_wanted() => {}
             result => break result?,
         }

@@ -107,10 +107,21 @@ async fn filter_existing(
 
 /// Estimates the number of keys: the sum of the key counts of the members that reply, divided by
 /// the sum of their shares of the key space. The result is exact if all members have equal shares
-/// and their replicas are in sync.
+/// and their replicas are in sync. Waits for up to the quorum timeout while no member replies.
+pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
+    let started_at = std::time::Instant::now();
+    loop {
+        match estimate_key_count(handle).await {
+            Err(Error::NotApplied { .. })
+                if super::calls::await_retry(handle, started_at).await => {}
+            result => return result,
+        }
+    }
+}
+
 #[expect(clippy::cast_precision_loss, reason = "the result is an estimate")]
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rounded count")]
-pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
+async fn estimate_key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.caller().cluster_state().await?;
     let (mut record_count, mut shares, mut reply_count) = (0, 0.0, 0);
     let on_reply = |node, reply| {

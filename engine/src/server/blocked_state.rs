@@ -43,6 +43,7 @@ pub(super) struct Blocked {
     pub(super) start: RequestStart,
     /// True from the start of an attempt until that has found nothing.
     pub(super) is_attempting: bool,
+    pub(super) arrived_at: Instant,
     pub(super) deadline: Option<Instant>,
     pub(super) ticket: Option<Ticket>,
     pub(super) is_muted: bool,

@@ -130,7 +130,11 @@ fn slot_survives_adversarial_schedules() {
 fn guarantees_hold_while_requests_wait() {
     let (mut report, _) = run_all(run, (FIRST_PATIENT_SEED..).take(12));
     report.merge(&run_all(crate::schedules::run, (FIRST_PATIENT_SEED..).take(100)).0);
-    for name in ["probe: a request waits for a majority", "probe: an overdue operation continues"] {
+    for name in [
+        "probe: a request waits for a majority",
+        "probe: an overdue operation continues",
+        "elements put back",
+    ] {
         assert!(report.sum(name) > 0, "none of {name}:\n{report}");
     }
 }

@@ -1,7 +1,7 @@
 //! What clients see while their node has no majority.
 
 use gridkv_tests::client::{ReadEnd, bulk, encode_line, ok};
-use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
 
 const WAITING: &str = "gridkv_cluster_requests_waiting";
 
@@ -68,10 +68,10 @@ fn clients_that_should_move_see_no_error() {
     });
     node.wait_for_metric(WAITING, 5);
     operator.cmd("SENTINEL MASTERS");
+    node.wait_for_log(&["clients stay"]);
+    operator.cmd_ok("CONFIG SET quorum-timeout 1ms");
     for (mut client, replies) in clients {
         assert_eq!(client.read_to_end(), (replies.into(), ReadEnd::Closed));
-        // The clients with several requests wait for the timeout.
-        operator.cmd_ok("CONFIG SET quorum-timeout 1ms");
     }
     drop(consumer);
     gridkv_tests::wait_for("the sessions to end", || {
@@ -84,9 +84,10 @@ fn clients_that_should_move_see_no_error() {
 fn administration_waits_until_its_client_leaves() {
     let mut cluster = lone_member("2");
     let node = &mut cluster.members[0];
-    let mut flusher = node.connect();
+    let [mut flusher, mut other] = [node.connect(), node.connect()];
     flusher.send(&["FLUSHALL"]);
-    // The first flush has made an attempt once the second one has failed.
+    other.send(&["FLUSHALL"]);
+    // These have made an attempt once a later flush has failed.
     for line in ["ACL SETUSER dropped", "FLUSHALL"] {
         let mut leaving = node.connect();
         assert_eq!(leaving.cmd_text("PING"), "PONG");
@@ -96,6 +97,56 @@ fn administration_waits_until_its_client_leaves() {
         assert!(end == ReadEnd::Closed && (reply.is_empty() || reply.starts_with(b"-NOQUORUM")));
     }
     cluster.members[1].start();
-    assert_eq!(flusher.reply(), ok());
+    assert_eq!([flusher.reply(), other.reply()], [ok(), ok()]);
     assert_eq!(["LLEN jobs", "ACL USERS"].map(|it| flusher.cmd_text(it)), ["0", "default"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn sentinel_clients_outlast_an_interruption() {
+    let mut cluster = lone_member("1");
+    let node = &mut cluster.members[0];
+    let mut client = node.connect();
+    client.send(&["LPOP", "jobs"]);
+    node.wait_for_metric(WAITING, 1);
+    node.connect().cmd("SENTINEL MASTERS");
+    node.wait_for_log(&["cut off from the cluster"]);
+    cluster.members[1].start();
+    assert_eq!([client.reply(), client.cmd("LPOP jobs")], ["first", "second"].map(bulk));
+}
+
+/// The pops are in the sockets of the paused members, and commit when those resume.
+#[test]
+#[ignore = "slow"]
+fn late_pops_of_departed_clients_lose_nothing() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with("--quorum-timeout 5min"));
+    let (node, others) = cluster.members.split_first_mut().unwrap();
+    let pops = ["BRPOP other list 0", "BLMPOP 0 1 list LEFT COUNT 2", "BZPOPMIN set 0"];
+    let mut clients = Vec::from_iter((0..12).map(|database| {
+        let mut client = node.connect();
+        client.cmd_ok(&format!("SELECT {database}"));
+        client.cmd("RPUSH list a b c");
+        client.cmd("ZADD set 0.5 a 2 b");
+        client
+    }));
+    others.iter_mut().for_each(Member::pause);
+    for (index, client) in clients.iter_mut().enumerate() {
+        // A client that closes its connection with unread input resets it.
+        let unread = "PING\r\n".repeat(index % 2);
+        client.send_raw(format!("{unread}{}\r\n", pops[index % 3]).as_bytes());
+    }
+    gridkv_tests::wait_for("the member to notice", || !node.is_ready());
+    drop(clients);
+    let mut client = node.connect();
+    client.cmd("CLIENT LIST");
+    others.iter_mut().for_each(Member::resume);
+    gridkv_tests::wait_for("the sessions to end", || {
+        client.cmd_text("INFO clients").contains("connected_clients:1\r")
+    });
+    for database in 0..12 {
+        client.cmd_ok(&format!("SELECT {database}"));
+        let found =
+            ["LRANGE list 0 -1", "ZRANGE set 0 -1 WITHSCORES"].map(|it| client.cmd_text(it));
+        assert_eq!(found, ["a b c", "a 0.5 b 2"], "in database {database}");
+    }
 }

@@ -11,12 +11,14 @@
 //! # Invariants
 //!
 //! - At most one request is in flight, and the command never ends while one is. An element that a
-//!   request has removed is therefore always in the reply, even after the timeout.
+//!   request has removed is therefore always in the reply, even after the timeout, or is
+//!   [put back](BlockingCommand::put_back).
 //! - A wake-up during an attempt causes another attempt, because this one may have missed the change.
 //! - In a cluster, keys of several slots are tried one at a time, in the order of the arguments.
 
 use std::time::Duration;
 
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{TokenKey, WallTime};
 
 use crate::commands::collections::check_blocking_pop;
@@ -25,15 +27,18 @@ use crate::commands::slot_transaction::routing_key;
 use crate::commands::table::find;
 use crate::exec::key_use::MOVES;
 use crate::exec::transaction::Transaction;
-use crate::exec::{Command, KeySearch};
+use crate::exec::{Command, KeySearch, is_keyword};
 use crate::pubsub::waiters::Interest;
 use crate::resp::reply::encode_error;
+use crate::resp::value::{Value, parse_reply};
 use crate::resp::{Protocol, Reply};
 
 /// The next step for the driver.
 pub enum Action {
     /// Run this request and pass its reply to [`BlockingCommand::on_reply`].
     Send(Transaction),
+    /// Like `Send`, for a request that must run although the client has left.
+    PutBack(Transaction),
     /// Join the queues of [`BlockingCommand::keys`]. This happens at most once.
     Join,
     /// Report to the queues that an attempt starts.
@@ -53,6 +58,9 @@ enum State {
     Empty,
     Waiting,
     Complete(Vec<u8>),
+    /// This request is due, and returns the popped elements.
+    Undelivered(Vec<Vec<u8>>),
+    PuttingBack,
 }
 
 /// One blocking command. After each input, call [`BlockingCommand::poll`] until it returns `None`.
@@ -174,6 +182,42 @@ impl BlockingCommand {
         self.interruption.get_or_insert_default();
     }
 
+    /// Reports that the client will not read the last reply. If that has popped elements, they are
+    /// pushed back to where they came from, and the reply is empty. Takes linear time in its size.
+    pub fn put_back(&mut self) {
+        if let State::Complete(reply) = &self.state
+            && let Some(request) = self.inverse(reply)
+        {
+            self.state = State::Undelivered(request);
+        }
+    }
+
+    /// Returns true if the request in flight is that of [`Action::PutBack`].
+    pub fn is_putting_back(&self) -> bool {
+        self.state == State::PuttingBack
+    }
+
+    /// Returns the request that undoes a pop. Moved elements and the entries of streams are still stored.
+    fn inverse(&self, reply: &[u8]) -> Option<Vec<Vec<u8>>> {
+        if is_move(self.command) || self.reads_streams() {
+            return None;
+        }
+        let mut words = Vec::new();
+        flatten(parse_reply(reply).ok()??.0, &mut words);
+        // The first element is pushed last, and each score precedes its member.
+        words.reverse();
+        let name = words.pop()?;
+        let key = self.keys().into_iter().find(|key| name_of(key) == name)?;
+        let is_left = is_keyword(self.command.name.as_bytes(), "BLPOP")
+            || is_keyword(&self.args[self.keys.end], "LEFT");
+        let start: &[&[u8]] = match self.interest {
+            Interest::SortedSet => &[b"ZADD", key, b"NX"],
+            _ if is_left => &[b"LPUSH", key],
+            _ => &[b"RPUSH", key],
+        };
+        Some(start.iter().map(|it| it.to_vec()).chain(words).collect())
+    }
+
     /// Holds back further requests while `is_delayed` returns true for the command.
     pub fn pause_if(&mut self, is_delayed: impl FnOnce(&Command) -> bool) {
         self.is_paused = is_delayed(self.command);
@@ -182,7 +226,14 @@ impl BlockingCommand {
     /// Returns the next step, or `None` until the next input.
     pub fn poll(&mut self) -> Option<Action> {
         match &mut self.state {
-            State::InFlight => return None,
+            State::InFlight | State::PuttingBack => return None,
+            State::Undelivered(args) => {
+                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+                let command = find(args[0]).expect("the command is in the table");
+                let request = Transaction::single(command, &args);
+                self.state = State::PuttingBack;
+                return Some(Action::PutBack(request));
+            }
             State::Empty => {
                 (self.state, self.is_untried) = (State::Waiting, false);
                 return Some(Action::Empty);
@@ -230,6 +281,9 @@ impl BlockingCommand {
 
     /// Handles the encoded reply to the request in flight.
     pub fn on_reply(&mut self, reply: &[u8]) {
+        if self.is_putting_back() {
+            return self.state = State::Complete(Vec::new());
+        }
         assert_eq!(self.state, State::InFlight, "each request has one reply");
         self.state = State::Ready;
         let is_error = reply.starts_with(b"-");
@@ -284,6 +338,16 @@ impl BlockingCommand {
     }
 }
 
+/// Appends the strings and scores of a reply.
+fn flatten(value: Value, words: &mut Vec<Vec<u8>>) {
+    match value {
+        Value::Array(items) => items.into_iter().for_each(|it| flatten(it, words)),
+        Value::Bulk(bytes) => words.push(bytes),
+        Value::Double(score) => words.push(format!("{score:e}").into_bytes()),
+        _ => {}
+    }
+}
+
 fn is_move(command: &Command) -> bool {
     command.uses.broadest == MOVES
 }
@@ -312,12 +376,18 @@ mod tests {
                 "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
                 "wake" => blocking.wake(),
                 "timeout" => blocking.interrupt(None),
-                reply => blocking.on_reply(reply.replace('|', "\r\n").as_bytes()),
+                reply => {
+                    let late = reply.strip_prefix("late ");
+                    blocking.on_reply(late.unwrap_or(reply).replace('|', "\r\n").as_bytes());
+                    late.into_iter().for_each(|_| blocking.put_back());
+                }
             }
             let action = std::iter::from_fn(|| blocking.poll())
                 .find(|it| !matches!(it, Action::Empty | Action::Retry));
             let action = action.map(|action| match action {
-                Action::Send(request) => text(&request.args(0).join(&b' ')),
+                Action::Send(request) | Action::PutBack(request) => {
+                    text(&request.args(0).join(&b' '))
+                }
                 Action::Join | Action::Empty | Action::Retry => "join".to_owned(),
                 Action::Reply(reply) => text(&reply).replace("\r\n", "|"),
             });
@@ -344,6 +414,25 @@ mod tests {
     #[test]
     fn queued_command_tries_once_before_its_timeout() {
         check(POP, &[("queue", "join"), ("", ""), ("timeout", POP), ("*-1|", "*-1|")]);
+    }
+
+    #[test]
+    fn undelivered_elements_are_put_back() {
+        for (request, reply, inverse) in [
+            (POP, "late *2|$1|a|$1|x|", "LPUSH a x"),
+            ("BRPOP {a}1 {a}2 0", "late *2|$4|{a}2|$1|x|", "RPUSH {a}2 x"),
+            ("BLMPOP 0 1 a left COUNT 2", "late *2|$1|a|*2|$1|x|$1|y|", "LPUSH a y x"),
+            ("BZPOPMIN a 0", "late *3|$1|a|$1|x|$1|7|", "ZADD a NX 7 x"),
+            (
+                "BZMPOP 0 1 a MAX",
+                "late *2|$1|a|*2|*2|$1|x|,inf|*2|$1|y|,15|",
+                "ZADD a NX 1.5e1 y inf x",
+            ),
+        ] {
+            check(request, &[("", request), (reply, inverse), ("late :1|", "")]);
+        }
+        check("BRPOPLPUSH a a 0", &[("", "BRPOPLPUSH a a 0"), ("late $1|a|", "$1|a|")]);
+        check(POP, &[("", POP), ("late -UNKNOWN|", "-UNKNOWN|")]);
     }
 
     #[test]

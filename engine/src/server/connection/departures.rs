@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
 use crate::server::Server;
-use crate::server::session::{Phase, Session};
+use crate::server::session::{Client, Phase, Session};
 use crate::server::state::ServerState;
 
 /// A connection that has not been read for this long is checked for its end.
@@ -41,7 +41,7 @@ impl Session {
         if !state.is_reason_to_move(error.strip_prefix(b"-").unwrap_or(error)) {
             return false;
         }
-        if self.has_left {
+        if self.has_left || self.is_dismissed {
             // The rest of its pipeline must not run without this request.
             self.begin_close();
         }
@@ -75,6 +75,15 @@ impl Session {
 }
 
 impl Server {
+    /// Selects the clients that get a closed connection instead of an error, among those that are served.
+    pub(in crate::server) fn dismiss_only(&mut self, is_selected: impl Fn(&Client) -> bool) {
+        for session in self.sessions.iter_mut().flatten() {
+            if session.phase == Phase::Serving && !session.client.wants_close {
+                session.is_dismissed = is_selected(&session.client);
+            }
+        }
+    }
+
     /// Tells all cores which clients no longer wait for their requests. Takes linear time in the number
     /// of clients.
     pub(in crate::server) fn report_departures(&mut self, state: &ServerState) {
@@ -88,7 +97,8 @@ impl Server {
                 poll(&mut sockets, Some(&Timespec::default())) == Ok(1)
             };
             // The error of one request would cut off the reply to another, such as a late pop.
-            let may_move = session.is_dismissed && session.has_single_request();
+            let may_move =
+                session.is_dismissed && session.client.wants_close && session.has_single_request();
             if session.is_eof
                 || may_move
                 || (is_unread && self.ring.socket(session.connection).is_some_and(has_ended))

@@ -28,6 +28,9 @@ use crate::telemetry::requests::Family;
 /// this interval. The interval grows with the number of keys, which bounds the load.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL_PER_KEY: Duration = Duration::from_millis(2);
+/// If the input has ended and a command has taken this long, the client has given up. Before that, it
+/// may have closed only its sending side.
+const LATE_REPLY_MIN: Duration = Duration::from_millis(500);
 /// A longer timeout counts as none.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
@@ -54,8 +57,17 @@ impl Session {
         let deadline = command.timeout().filter(|it| *it < TIMEOUT_MAX).map(|it| state.now + it);
         let (is_muted, charge) = (self.is_muted(), state.accounts_for(&self.client.user).charge());
         let (start, is_attempting) = (state.recorder.requests.defer_reply(args), false);
-        let blocked =
-            Blocked { command, start, is_attempting, deadline, ticket: None, is_muted, charge };
+        let (arrived_at, ticket) = (state.now, None);
+        let blocked = Blocked {
+            command,
+            start,
+            is_attempting,
+            arrived_at,
+            deadline,
+            ticket,
+            is_muted,
+            charge,
+        };
         self.blocked = Some(Box::new(blocked));
         self.barrier = Some(ATTEMPT);
         self.advance_blocked(state);
@@ -91,6 +103,11 @@ impl Session {
                     state.counters.errors.count_reply(reply);
                     blocked.command.on_reply(reply);
                     hold = done.hold;
+                }
+                Action::PutBack(request) => {
+                    // The requests of this client are dropped while they wait, so it needs another ID.
+                    let position = self.reply_position(ATTEMPT);
+                    self.send_to_leader_as(state, self.client.id | 1 << 63, &request, position);
                 }
                 Action::Retry | Action::Empty => {
                     blocked.is_attempting = false;
@@ -168,7 +185,19 @@ impl Session {
         if part == PartOutcome::Failed {
             Reply::new(&mut error, self.client.protocol).error(text(bytes));
         }
-        self.notify_blocked(state, |it| it.on_reply(if error.is_empty() { bytes } else { &error }));
+        let reply = if error.is_empty() { bytes } else { &error };
+        let is_late = self.blocked.iter().any(|it| state.now >= it.arrived_at + LATE_REPLY_MIN);
+        let is_unread = state.is_replicated() && (self.is_detached || (self.is_eof && is_late));
+        self.notify_blocked(state, |command| {
+            if command.is_putting_back() && reply.starts_with(b"-") {
+                let error = text(reply.trim_ascii_end());
+                tracing::warn!(error, "cannot put back what was popped for a client that has left");
+            }
+            command.on_reply(reply);
+            if is_unread {
+                command.put_back();
+            }
+        });
     }
 
     /// Gives an input to the blocking command, if there is one, and schedules its next actions.

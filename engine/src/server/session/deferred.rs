@@ -70,8 +70,13 @@ impl Session {
             return self.on_attempt_reply(state, part, bytes);
         }
         self.adjust_window(bytes.len());
+        let must_move =
+            part == PartOutcome::Failed && self.is_dismissed && state.is_reason_to_move(bytes);
+        if must_move {
+            self.begin_close();
+        }
         let split = &mut self.split.as_mut().expect("a transaction outlives its parts").split;
-        if part == PartOutcome::Failed && self.is_dismissed && state.is_reason_to_move(bytes) {
+        if must_move {
             split.discard_replies();
         }
         split.on_reply((sequence - FIRST_PART) as usize, part, bytes);

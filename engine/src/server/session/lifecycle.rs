@@ -69,7 +69,11 @@ impl Session {
     pub(in crate::server) fn has_accepted_work(&self) -> bool {
         let has_input = self.is_paused && !self.input.is_empty();
         let may_serve = self.phase == Phase::Serving && self.client.is_authenticated;
-        self.has_background_work() || self.has_started_work() || (has_input && may_serve)
+        // A blocking command has been cancelled, but its last attempt may have taken an element.
+        self.blocked.is_some()
+            || self.has_background_work()
+            || self.has_started_work()
+            || (has_input && may_serve)
     }
 
     /// Returns true if at most one request, or part of a transaction, is waiting for its result.

@@ -112,8 +112,20 @@ impl Session {
         transaction: &Transaction,
         reply_position: ReplyPosition,
     ) {
+        self.send_to_leader_as(state, self.client.id, transaction, reply_position);
+    }
+
+    /// Like [`Session::send_to_leader`], on behalf of the client with this ID.
+    pub(super) fn send_to_leader_as(
+        &self,
+        state: &mut ServerState,
+        client: u64,
+        transaction: &Transaction,
+        reply_position: ReplyPosition,
+    ) {
         let key = transaction.keys().next().expect("the transaction has a key");
-        let (header, args) = self.leader_request(state, transaction, key, None);
+        let (mut header, args) = self.leader_request(state, transaction, key, None);
+        header.client = client;
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
         state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_position));
     }

@@ -58,10 +58,13 @@ pub(super) struct Queue {
     acknowledged: BTreeSet<u64>,
     rejected: BTreeSet<u64>,
     delivered: BTreeSet<u64>,
-    /// The consumers that were told `UNKNOWN`, or whose node crashed during a pop.
+    /// The consumers that were told `UNKNOWN`, could not put an element back, or whose node crashed during a pop.
     /// Each may have lost one element.
     doubtful_count: usize,
     silent: Option<u64>,
+    /// True if some consumers leave during their pops.
+    has_departures: bool,
+    put_back_count: u64,
 }
 
 impl Queue {
@@ -78,6 +81,8 @@ impl Queue {
             delivered,
             doubtful_count: 0,
             silent: None,
+            has_departures: seed % (1 << 32) >= crate::options::FIRST_PATIENT_SEED,
+            put_back_count: 0,
         }
     }
 
@@ -142,8 +147,8 @@ impl Queue {
             node.consumers.iter_mut().find_map(|(tag, it)| Some((it.0.poll()?, *tag, it)))
         {
             match action {
-                Action::Send(request) => {
-                    node.in_flight_count += 1;
+                Action::Send(request) | Action::PutBack(request) => {
+                    node.in_flight_count += usize::from(!command.is_putting_back());
                     let args = slot_transaction::encode(&request, KEYS[0], &User::new(""), None);
                     assert!(core.request(
                         tag,
@@ -178,7 +183,9 @@ impl Queue {
                     node.in_flight_count -= 1;
                     node.wake(woken.unwrap_or_default());
                     let reply = String::from_utf8_lossy(&reply);
-                    if reply.starts_with("-UNKNOWN") {
+                    if reply.is_empty() {
+                        self.put_back_count += 1;
+                    } else if reply.starts_with("-UNKNOWN") {
                         self.doubtful_count += 1;
                     } else if !reply.starts_with("-NOQUORUM") && !reply.starts_with("-LOADING") {
                         let id = reply.split_whitespace().last().and_then(|it| it.parse().ok());
@@ -196,8 +203,12 @@ impl Queue {
             .values_mut()
             .find_map(|it| it.consumers.get_mut(&tag).inspect(|_| it.has_input = true))
         {
-            return command
-                .on_reply(&reply.unwrap_or_else(|text| format!("-{text}\r\n").into_bytes()));
+            self.doubtful_count += usize::from(command.is_putting_back() && reply.is_err());
+            command.on_reply(&reply.unwrap_or_else(|text| format!("-{text}\r\n").into_bytes()));
+            if self.has_departures && self.silent.is_none() && tag.is_multiple_of(5) {
+                command.put_back();
+            }
+            return;
         }
         match reply {
             Ok(_) => _ = self.acknowledged.insert(tag),
@@ -226,6 +237,7 @@ impl Queue {
             "a blocked consumer is never woken"
         );
         assert!(self.rejected.is_disjoint(&self.delivered), "a rejected push is delivered");
+        report.add("elements put back", self.put_back_count);
         report.add("checked: blocking pops", self.delivered.len() as u64);
     }
 }

@@ -27,6 +27,7 @@ use crate::peers::redis_view::slot_map::{MapNode, SlotMap};
 use crate::server::Server;
 use crate::server::commands::reply::ReplyExt as _;
 use crate::server::commands::{Result, SessionCall};
+use crate::server::session::Client;
 use crate::server::state::ServerState;
 
 /// The loss of a member is announced again after this time. A node that is being cut off may have
@@ -62,12 +63,17 @@ fn choose_master(state: &ServerState, map: &SlotMap, is_tls: Option<bool>) -> Op
     other.map(Master::Other).or_else(|| (!is_draining).then_some(Master::Local))
 }
 
+fn is_cut_off(state: &ServerState) -> bool {
+    state.core.replication.as_ref().is_some_and(|it| {
+        it.readable_nodes().len() * 2 < it.state().map_or(0, |state| state.topology.members.len())
+    })
+}
+
 fn is_connected(state: &ServerState) -> bool {
     state.core.replication.as_ref().is_none_or(|it| {
-        let member_count = it.state().map_or(0, |state| state.topology.members.len());
         let is_fatal =
             |it: &_| matches!(it, UnreadyReason::NotMember | UnreadyReason::ClockSkew(_));
-        it.readable_nodes().len() * 2 >= member_count
+        !is_cut_off(state)
             && !it.unready_reasons(state.time(), &state.core.shards).iter().any(is_fatal)
     })
 }
@@ -213,6 +219,9 @@ pub(crate) fn role(call: &mut SessionCall<'_, '_>) -> Result {
 /// Disconnects the clients of one core while it does not name itself, so that they discover another
 /// node. Each first receives the replies to the requests that have started.
 ///
+/// A node that is cut off first waits for the quorum timeout, because no other node may have a majority
+/// either, and some workers exit on a closed connection. Meanwhile it closes a connection only instead of an error.
+///
 /// Discovery uses a separate connection, so Sentinel clients cannot be told from others. These
 /// connections stay open:
 ///
@@ -239,19 +248,29 @@ impl Demotion {
         let master = || choose_master(state, &router.routes().map, None);
         let is_demoted = router.may_be_discovered() && master() != Some(Master::Local);
         if !(std::mem::replace(&mut self.has_failed_check, is_demoted) && is_demoted) {
-            self.demoted_at = None;
+            if self.demoted_at.take().is_some() {
+                server.dismiss_only(|_| false);
+            }
             return;
         }
         let demoted_at = *self.demoted_at.get_or_insert(state.now);
         let is_draining = state.node.draining.load(Ordering::Acquire);
-        let count = server.close_if(|client| {
+        let should_move = |client: &Client| {
             client.has_used_data
                 && (is_draining || client.consistency != Level::One)
                 && client.connected_at <= demoted_at
                 && client.core_port.is_none()
                 && client.address.tcp().is_some()
                 && !client.wants_close
-        });
+        };
+        let patience = state.settings.cluster.quorum_timeout;
+        if !is_draining && is_cut_off(state) && state.now < demoted_at + patience {
+            if demoted_at == state.now {
+                tracing::warn!("cut off from the cluster: clients stay until the quorum timeout");
+            }
+            return server.dismiss_only(should_move);
+        }
+        let count = server.close_if(should_move);
         if count > 0 {
             let reason = match () {
                 () if is_draining => "draining",
