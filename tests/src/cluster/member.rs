@@ -58,11 +58,13 @@ impl Member {
     pub fn new(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
         let address = free_address();
         let mut arguments = spec.arguments.clone();
-        if !arguments.iter().any(|it| it == "--request-timeout") {
-            // A busy machine can stall for longer than the default timeout.
-            arguments.extend(["--request-timeout", "3s"].map(str::to_owned));
+        // A busy machine can stall for longer than the default timeout.
+        for option in [["--request-timeout", "3s"], ["--cores", "2"]] {
+            if !arguments.iter().any(|it| it == option[0]) {
+                arguments.extend(option.map(str::to_owned));
+            }
         }
-        arguments.extend(["--cores", "1", "--node-id", name].map(str::to_owned));
+        arguments.extend(["--node-id", name].map(str::to_owned));
         arguments.extend(["--cluster".to_owned(), address.to_string()]);
         arguments.extend(["--data".to_owned(), data.display().to_string()]);
         match seed {

@@ -47,7 +47,7 @@ fn reported_addresses(member: &mut Member) -> [BTreeSet<String>; 2] {
 }
 
 fn check_address_changes(spec: &Spec, seed: u64) {
-    let mut cluster = Cluster::start(3, spec);
+    let mut cluster = Cluster::start(3, &spec.clone().with("--cores 1"));
     let options = Options { endpoints: vec![cluster.endpoints(); 4], key_count: 60, seed };
     let load = Load::start(&options);
     load.wait_for_streak("the load runs", 100);
@@ -59,9 +59,8 @@ fn check_address_changes(spec: &Spec, seed: u64) {
         load.wait_for_streak("service at the new addresses", 30);
         eprint_line(&format!("{:.2?} after their start all clients are served", started.elapsed()));
         cluster.wait_until_healthy();
-        let master = |it: &mut Member| format!("127.0.0.1:{}", core_ports(&mut it.connect())[0]);
-        let clients = cluster.members.iter_mut().map(master);
-        let clients: BTreeSet<String> = clients.collect();
+        let ports = cluster.members.iter_mut().flat_map(|it| core_ports(&mut it.connect()));
+        let clients: BTreeSet<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
         for member in &mut cluster.members {
             let expected = addresses.iter().map(ToString::to_string).collect();
             let expected = [expected, clients.clone()];

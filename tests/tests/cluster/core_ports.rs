@@ -10,7 +10,7 @@ const KEY_COUNT: usize = 200;
 /// Starts nodes with two, two and one cores, whose shard boundaries differ.
 fn start(spec: &Spec) -> Cluster {
     let mut cluster = Cluster::new(3, spec);
-    cluster.members[..2].iter_mut().for_each(|member| member.set("--cores", "2"));
+    cluster.members[2].set("--cores", "1");
     cluster.members[1].set("--shards", "3");
     cluster.start_all();
     cluster.members[0].connect_at("all").fill(KEY_COUNT);

@@ -113,7 +113,7 @@ fn client_libraries_recognize_a_node() {
 #[test]
 #[ignore = "slow"]
 fn client_libraries_recognize_a_cluster() {
-    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--cores 1"));
     cluster.wait_for_masters(3);
     let address = cluster.members[0].program().address;
     check_dotnet(address);

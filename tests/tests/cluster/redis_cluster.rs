@@ -80,7 +80,7 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
 #[test]
 #[ignore = "slow"]
 fn even_ranges_are_shown_after_joins() {
-    let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--cores 1 --virtual-nodes 1"));
     cluster.members[0].connect().fill(300);
     for _ in 0..2 {
         cluster.add_joiner();
@@ -98,7 +98,7 @@ fn even_ranges_are_shown_after_joins() {
 #[test]
 #[ignore = "slow"]
 fn every_node_reports_the_actual_slot_placement() {
-    let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
+    let mut cluster = Cluster::start(5, &Spec::memory().with("--cores 1 --replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
     writer.fill(300);
     cluster.wait_for_masters(5);
@@ -154,7 +154,7 @@ fn every_node_reports_the_actual_slot_placement() {
 #[test]
 #[ignore = "slow"]
 fn replicas_lead_a_dead_nodes_slots() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--cores 1"));
     let mut client = cluster.members[0].connect();
     cluster.wait_for_masters(3);
     let all = shards(&mut client);
@@ -198,7 +198,7 @@ fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
 #[test]
 #[ignore = "slow"]
 fn clients_see_reached_and_announced_addresses() {
-    let mut cluster = Cluster::new(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory().with("--cores 1"));
     cluster.members.iter_mut().for_each(|member| member.host = [0, 0, 0, 0].into());
     cluster.members[1].set("--announce", "node-2.example:1234");
     cluster.start_all();
@@ -253,7 +253,7 @@ fn assert_all(client: &mut Client, count: usize) {
 #[ignore = "slow"]
 fn explicit_scope_overrides_the_port() {
     const COUNT: usize = 200;
-    let mut cluster = Cluster::start(4, &Spec::memory());
+    let mut cluster = Cluster::start(4, &Spec::memory().with("--cores 1"));
     cluster.members[0].connect_at("all").fill(COUNT);
     for client in &mut cluster.wait_for_masters(4).connect_masters() {
         client.cmd_ok("GRIDKV SCOPE cluster");
@@ -305,7 +305,7 @@ fn flush_sent_to_all_masters_runs_once() {
 #[test]
 #[ignore = "slow"]
 fn clusterscan_shows_each_key_once() {
-    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--cores 1 --replicas 2"));
     let mut clients = cluster.wait_for_masters(3).connect_masters();
     let mut writer = cluster.members[0].connect_at("all");
     let keys: Vec<String> = (0..300).map(|it| format!("{{{:02}}}:{it:03}", it / 20)).collect();

@@ -9,7 +9,7 @@ use gridkv_tests::{assert_contains, wait_for};
 #[test]
 #[ignore = "slow"]
 fn sentinel_names_a_node_with_a_quorum() {
-    let mut cluster = Cluster::start(3, &Spec::memory().with("--sentinel-name jobs"));
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--cores 1 --sentinel-name jobs"));
     cluster.wait_until_ready();
     cluster.wait_for_masters(3);
     let [own, second, third] = [0, 1, 2].map(|it| cluster.members[it].program().address.port());
@@ -89,7 +89,7 @@ fn wait_until_all_name(cluster: &mut Cluster, master: usize) {
 #[test]
 #[ignore = "slow"]
 fn drain_moves_sentinel_clients_and_the_slot_map() {
-    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with("--cores 1"));
     cluster.wait_for_masters(3);
     let [own, second, third] = [0, 1, 2].map(|it| cluster.members[it].program().address.port());
     let [mut writer, mut blocked, mut asker, mut subscriber] =
@@ -125,7 +125,7 @@ fn drain_moves_sentinel_clients_and_the_slot_map() {
 #[test]
 #[ignore = "slow"]
 fn leader_zone_places_leaders_and_clients() {
-    let mut cluster = Cluster::new(3, &Spec::file().with_long_timeout());
+    let mut cluster = Cluster::new(3, &Spec::file().with("--cores 1").with_long_timeout());
     for (member, zone) in cluster.members.iter_mut().zip(["east", "west", "far"]) {
         member.set("--zone", zone);
     }

@@ -92,7 +92,7 @@ fn transaction_drops_values_above_the_budget() {
 #[ignore = "slow"]
 fn leader_drops_values_above_the_budget() {
     let spec = Spec::default().with("--replicas 1 --storage file").with(SMALL_BUDGETS);
-    use_more_than_the_budget(Cluster::start_ready(1, &spec).members[0].program());
+    use_more_than_the_budget(Cluster::start_ready(1, &spec.with("--cores 1")).members[0].program());
 }
 
 /// A request that waits for memory must not load its element at each retry.
