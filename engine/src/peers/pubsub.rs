@@ -133,6 +133,7 @@ impl Streams {
             let route = Route::find(links, core, *to);
             let send =
                 |message: &PeerMessage| route.into_iter().for_each(|it| it.send(links, message));
+            stream.queued_bytes = route.map_or(0, |it| it.queued_bytes);
             stream.flush(now.at, route.and_then(|it| it.connection), send)
         };
         self.outgoing.iter_mut().filter(|(_, it)| !it.is_idle()).map(flush).sum()
@@ -167,8 +168,11 @@ impl PeerHost {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.local).collect()
             };
             let alive: Option<BTreeSet<NodeId>> = member_state(core).map(live_peers);
-            let announce = |to, message: &PeerMessage| send(links, core, to, message);
-            if announcer.run_iteration(now.at, directory, alive.as_ref(), announce) {
+            let recent = alive.as_ref().map(|it| announcer.recent_peers(now.at, it));
+            let announce = |to, message: &PeerMessage| {
+                alive.iter().any(|it| it.contains(&to)) && send(links, core, to, message)
+            };
+            if announcer.run_iteration(now.at, directory, recent.as_ref(), announce) {
                 node.ports.iter().for_each(|port| port.doorbell().ring());
             }
             let mut gap_detector = node.gap_detector();

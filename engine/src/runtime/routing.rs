@@ -78,12 +78,13 @@ impl CoreState {
         self.routing.router.has_work(self.routing.wall) || self.routing.has_confirmed(self.now)
     }
 
-    /// Runs `call` once the other nodes know of all current subscriptions, or after
-    /// `request_timeout`.
+    /// Runs `call` once the other nodes know of all current subscriptions, or after the time
+    /// in which a broken link is noticed and bypassed in both directions.
     pub(crate) fn when_confirmed<C: CallTarget>(&mut self, call: Call<C>) {
+        let options = &self.settings.cluster;
         self.routing.unconfirmed.push_back(PendingSubscribe {
             version: self.node.pubsub.directory.interest_version(),
-            deadline: self.now + self.settings.cluster.request_timeout,
+            deadline: self.now + options.request_timeout + 2 * options.peer_timeout,
             completion: C::message(call),
         });
         self.node.announce_subscriptions();

@@ -19,7 +19,7 @@ def verdict(node):
 
 
 def messages_pass_a_broken_link(cluster):
-    """A subscriber misses nothing, neither when the link breaks nor when it returns."""
+    """A subscriber misses nothing, when the link breaks or returns, or when its node is cut off for seconds."""
     a, b, _ = cluster.nodes
     subscriber = subscribe(b, "early")
 
@@ -30,16 +30,19 @@ def messages_pass_a_broken_link(cluster):
     with Load(step) as load:
         load.advance()
         with cluster.cut([(a.host, b.host)]):
-            for node, other in (a, b), (b, a):
-                until(lambda: LINK_DOWN.format(other) in verdict(node), "the status to name the link")
             late = subscribe(b, "late")
             a.client.must("PUBLISH", "late", "first")
             late.messages_until(lambda payload: payload == "first")
+            for node, other in (a, b), (b, a):
+                until(lambda: LINK_DOWN.format(other) in verdict(node), "the status to name the link")
             a.client.must("SET", "key", "value")
             expect(b.client.must("KEYS", "*") == ["key"], "a scan misses a key")
             expect(a.answers() and b.answers(), "a member with a majority is not ready")
         until(lambda: LINK_DOWN.format(b) not in verdict(a), "the link to return")
         load.advance()
+        with cluster.partition(b.host):
+            until(lambda: "dead" in verdict(a), "the subscriber's node to count as dead")
+            load.advance()
     received = [subscriber.read()[-1].split(":") for _ in range(sum(load.counts))]
     for worker, count in enumerate(load.counts):
         numbers = [int(number) for sender, number in received if int(sender) == worker]

@@ -12,6 +12,7 @@ use gridkv_cluster::wire::pubsub::{PeerMessage, Position, Topic, TopicKind};
 use gridkv_cluster::{Instant, NodeId};
 
 use super::directory::{Directory, UPDATE_BYTES_MAX, update_bytes};
+use super::streams::RETENTION;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// While this node has subscriptions, it checks at this interval that each peer still has them.
@@ -56,6 +57,8 @@ struct PeerState {
 #[derive(Debug)]
 pub struct Announcer {
     peers: BTreeMap<NodeId, PeerState>,
+    /// When each peer was last alive.
+    seen_at: BTreeMap<NodeId, Instant>,
     last_series: u64,
     /// The directory's interest version as of the last changes taken from it.
     version: u64,
@@ -64,7 +67,7 @@ pub struct Announcer {
 impl Announcer {
     /// Creates an announcer. `seed` must differ from run to run.
     pub const fn new(seed: u64) -> Self {
-        Self { peers: BTreeMap::new(), last_series: seed, version: 0 }
+        Self { peers: BTreeMap::new(), seen_at: BTreeMap::new(), last_series: seed, version: 0 }
     }
 
     /// Returns true if [`Announcer::run_iteration`] has changes to send.
@@ -73,7 +76,14 @@ impl Announcer {
         directory.interest_version() != self.version
     }
 
-    /// Sends the updates that are due to `members`, the live peers. `members` is `None` while this
+    /// Returns the peers that are `alive`, or were so recently that messages are still kept for them.
+    pub fn recent_peers(&mut self, now: Instant, alive: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        self.seen_at.extend(alive.iter().map(|node| (*node, now)));
+        self.seen_at.retain(|_, at| now < *at + RETENTION);
+        self.seen_at.keys().copied().collect()
+    }
+
+    /// Sends the updates that are due to `members`, the recent peers. `members` is `None` while this
     /// node is not a member.
     ///
     /// `send` returns false if a message cannot be sent. Call this after changes and

@@ -16,10 +16,10 @@ use std::time::Duration;
 use gridkv_cluster::wire::pubsub::{PeerMessage, Position};
 use gridkv_cluster::{Instant, NodeId};
 
-/// How long a sender keeps a batch, and how much it keeps for each peer.
-const RETENTION: Duration = Duration::from_secs(10);
-const RETAINED_BYTES_MAX: usize = 2 << 20;
-/// The limit for batches that wait for their first route.
+/// How long a sender keeps a batch, and how much of what has left its queue: the size of a socket's buffer.
+pub(super) const RETENTION: Duration = Duration::from_secs(20);
+const RETAINED_BYTES_MAX: usize = 4 << 20;
+/// The limit while batches wait for a route, or in its queue.
 const UNSENT_BYTES_MAX: usize = 32 << 20;
 /// A receiver forgets a stream that has been silent for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -44,13 +44,22 @@ pub struct OutgoingStream {
     route: Option<u64>,
     /// The number of the last batch that was sent on any route.
     sent_through: u64,
+    /// The bytes that wait in the queue of the route.
+    pub queued_bytes: usize,
 }
 
 impl OutgoingStream {
     /// Creates a stream. `series` must differ from that of this node's other streams, also across restarts.
     pub const fn new(series: u64) -> Self {
         let last = Position { series, sequence: 0 };
-        Self { last, batches: VecDeque::new(), bytes: 0, route: None, sent_through: 0 }
+        Self {
+            last,
+            batches: VecDeque::new(),
+            bytes: 0,
+            route: None,
+            sent_through: 0,
+            queued_bytes: 0,
+        }
     }
 
     /// Returns true if [`OutgoingStream::flush`] would have no effect.
@@ -59,7 +68,8 @@ impl OutgoingStream {
     }
 
     /// Appends a batch of encoded [entries](super::Entry). [`OutgoingStream::flush`] must follow.
-    pub fn push(&mut self, now: Instant, entries: Vec<u8>) {
+    pub fn push(&mut self, now: Instant, mut entries: Vec<u8>) {
+        entries.shrink_to_fit();
         self.last.sequence += 1;
         let batch = Batch { sequence: self.last.sequence, created_at: now, entries };
         self.bytes += batch.memory_bytes();
@@ -84,13 +94,12 @@ impl OutgoingStream {
             }
             (self.route, self.sent_through) = (route, self.last.sequence);
         }
-        let mut unsent_count = 0;
+        let in_transit = route.map_or(usize::MAX, |_| RETAINED_BYTES_MAX + self.queued_bytes);
+        let (bytes_max, mut unsent_count) = (in_transit.min(UNSENT_BYTES_MAX), 0);
         while let Some(oldest) = self.batches.front()
-            && let is_unsent = oldest.sequence > self.sent_through
-            && let bytes_max = if is_unsent { UNSENT_BYTES_MAX } else { RETAINED_BYTES_MAX }
             && (self.bytes > bytes_max || now >= oldest.created_at + RETENTION)
         {
-            unsent_count += u64::from(is_unsent);
+            unsent_count += u64::from(oldest.sequence > self.sent_through);
             self.bytes -= oldest.memory_bytes();
             self.batches.pop_front();
         }
@@ -159,6 +168,19 @@ mod tests {
         assert_eq!(sender.flush(at(0), None, |_| {}), 0);
         sender.flush(at(1), Some(1), |_| count += 1);
         assert_eq!(count, 1);
+    }
+
+    #[test]
+    fn queued_batches_outlast_their_route() {
+        let (mut sender, mut count) = (OutgoingStream::new(7), 0);
+        for _ in 0..10 {
+            sender.push(at(0), vec![0; 1 << 20]);
+            sender.flush(at(0), Some(1), |_| {});
+            sender.queued_bytes += 1 << 20;
+        }
+        sender.queued_bytes = 0;
+        [None, Some(2)].into_iter().for_each(|it| _ = sender.flush(at(1), it, |_| count += 1));
+        assert_eq!(count, 10);
     }
 
     #[test]
