@@ -102,9 +102,17 @@ impl Coordinator {
         }
     }
 
+    /// Gives an overdue operation the time for another attempt.
+    pub(super) fn grant_attempt(&mut self, now: Instant, id: OpId) {
+        if let Some(op) = self.ops.get_mut(id).filter(|_| id < self.overdue.end) {
+            op.set_deadline(now + self.config.request_timeout);
+        }
+    }
+
     fn on_deadline(&mut self, now: Now, id: OpId) {
-        let (Some(deadline), Some(op)) = (self.extended_deadline(now.at, id), self.ops.get_mut(id))
-        else {
+        let granted = self.ops.get(id).map(OpState::deadline).filter(|at| *at > now.at);
+        let deadline = self.extended_deadline(now.at, id).or(granted);
+        let (Some(deadline), Some(op)) = (deadline, self.ops.get_mut(id)) else {
             return self.time_out(now, id);
         };
         probe!(true, "an overdue operation continues");
@@ -122,6 +130,13 @@ impl Coordinator {
             let first = self.pipelines.first(meta).and_then(|it| self.ops.get(it));
             match first {
                 Some(OpState::Write(write)) if write.queued_at.is_some() => now + timeout,
+                // At the level `all`, it joins that queue only now.
+                Some(OpState::Write(write))
+                    if write.is_deferred_by_leader()
+                        && !self.is_patient(meta.token, meta.level, true) =>
+                {
+                    meta.started_at + self.config.patience()
+                }
                 _ if meta.is_patient => meta.started_at + self.config.patience(),
                 _ => meta.started_at + timeout,
             }

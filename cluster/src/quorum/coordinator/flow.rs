@@ -16,7 +16,8 @@
 //!
 //! - A slow link extends the timeout of a request for at most twice [`TRANSIT_MAX`], so a request that is
 //!   stuck for another reason still ends.
-//! - One slow or silent peer does not close the window, because a quorum does not need it.
+//! - One slow or silent peer does not close the window, because a quorum does not need it. Once it
+//!   [lags](Coordinator::is_lagging), it is not asked to lead, so no request waits behind its backlog.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -33,6 +34,8 @@ const WINDOW_BYTES: usize = 2 << 20;
 const WINDOW_BYTES_PER_MILLISECOND: usize = 256 << 10;
 /// Older marks are merged, so that a silent peer costs bounded memory.
 const MARK_COUNT_MAX: usize = 1_024;
+/// A peer lags if another is ahead by this many marks, or by the second number if that link is slow too.
+const LAG_MARK_COUNTS: [usize; 2] = [8, 32];
 /// A stream is slow once it has been within frames for this long. Well below any timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// What is known about a link counts for this long.
@@ -60,12 +63,13 @@ impl SlowStream {
 /// The unacknowledged requests on the link to one shard of a peer.
 #[derive(Debug, Default)]
 struct Window {
-    /// The clock requests, each with the bytes since the previous one, and the sum of those.
-    marks: VecDeque<(OpId, usize)>,
+    /// The clock requests, each with the bytes since the previous one and its time, and the sum of those bytes.
+    marks: VecDeque<(OpId, usize, Instant)>,
     marked_bytes: usize,
     unmarked_bytes: usize,
     /// When the oldest mark became the oldest.
     advanced_at: Instant,
+    acknowledged: OpId,
 }
 
 /// The state of a core's links.
@@ -110,7 +114,7 @@ impl Coordinator {
             MARK_COUNT_MAX => bytes += window.marks.pop_back().map_or(0, |it| it.1),
             _ => {}
         }
-        window.marks.push_back((id, bytes));
+        window.marks.push_back((id, bytes, now));
         self.skew.record_send(id, now);
         self.check_windows(now);
         let epoch = self.view.as_ref().map_or(0, |it| it.epoch());
@@ -122,7 +126,7 @@ impl Coordinator {
         for (_, window) in self.flow.windows.range_mut((from, 0)..=(from, u16::MAX)) {
             if let Ok(at) = window.marks.binary_search_by_key(&id, |it| it.0) {
                 window.marked_bytes -= window.marks.drain(..=at).map(|it| it.1).sum::<usize>();
-                window.advanced_at = now;
+                (window.advanced_at, window.acknowledged) = (now, id);
             }
         }
         self.check_windows(now);
@@ -169,6 +173,24 @@ impl Coordinator {
     #[inline]
     pub fn is_window_full(&self) -> bool {
         self.flow.full_until.is_some()
+    }
+
+    /// Returns true if requests for `node` have waited on its link for over a second, behind megabytes that
+    /// another responsive peer has already received. Takes quadratic time in the number of links.
+    pub fn is_lagging(&self, now: Instant, node: NodeId) -> bool {
+        let (windows, Some(view)) = (&self.flow.windows, &self.view) else { return false };
+        let is_overtaken = |window: &Window| {
+            windows.iter().any(|(&(peer, _), other)| {
+                let mark =
+                    window.marks.get(LAG_MARK_COUNTS[usize::from(self.is_link_slow(now, peer))]);
+                peer != node
+                    && view.is_responsive(peer)
+                    && mark.is_some_and(|it| it.0 < other.acknowledged)
+            })
+        };
+        windows.range((node, 0)..=(node, u16::MAX)).any(|(_, window)| {
+            window.marks.front().is_some_and(|it| now > it.2 + MEMORY) && is_overtaken(window)
+        })
     }
 
     /// Returns true if a link with `node` has been slow but alive within the last second.

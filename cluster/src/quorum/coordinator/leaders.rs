@@ -204,6 +204,9 @@ impl Coordinator {
         let Some(OpState::Write(write)) = self.ops.get_mut(op) else { return };
         write.has_requested_leader = false;
         let queued_at = write.queued_at.take().unwrap_or(now.at);
+        // Such a write has used up its timeout before it joined the queue.
+        let is_impatient =
+            !write.meta.is_patient && queued_at < write.meta.started_at + self.config.patience();
         if let Err(error) = result {
             let progress = write.fail(error);
             self.on_write_progress(now, op, progress);
@@ -213,6 +216,9 @@ impl Coordinator {
                 if let Some(meta) = self.ops.get_mut(id).and_then(OpState::meta_mut) {
                     let queued_for = now.at.saturating_since(queued_at.max(meta.started_at));
                     meta.started_at = meta.started_at + queued_for;
+                }
+                if queued_at < now.at && is_impatient {
+                    self.grant_attempt(now.at, id);
                 }
                 if let Some(OpState::Write(write)) = self.ops.get_mut(id) {
                     write.restart();

@@ -75,3 +75,17 @@ fn only_lasting_partial_frames_are_reported() {
     });
     assert_eq!(reports, [false, false, false, false, true, false, true]);
 }
+
+#[test]
+fn peer_lags_only_behind_a_faster_one() {
+    let mut script = Script::new(3);
+    let is_lagging = |it: &Script| it.coordinator.is_lagging(it.now().at, NodeId(3));
+    let marks = Vec::from_iter((0..10).map(|_| [3, 2].map(|node| fill(&mut script, node))));
+    transfer(&mut script, 3, Duration::from_secs(2));
+    assert!(!is_lagging(&script));
+    script.coordinator.on_reply(script.now(), NodeId(2), marks[9][1], None);
+    assert!(is_lagging(&script));
+    script.run_for(STEP);
+    script.coordinator.on_reply(script.now(), NodeId(3), marks[5][0], None);
+    assert!(!is_lagging(&script));
+}

@@ -76,6 +76,9 @@ impl Replication {
     pub(super) fn on_link_moved(&mut self, now: Now, peer: NodeId) {
         let ahead = self.coordinator.on_link_moved(now.at, peer);
         self.slots.on_link_moved(now.at, peer, ahead);
+        if self.coordinator.is_lagging(now.at, peer) {
+            self.slots.avoid(now, peer);
+        }
         self.anti_entropy.on_link_moved(now.at, peer);
     }
 }

@@ -128,7 +128,11 @@ fn abandoned_write_replaces_no_later_one() {
 /// The command takes several request timeouts, and the first write makes it start over.
 #[test]
 fn plain_writes_do_not_depose_busy_leaders() {
-    let mut trio = Trio::new();
+    write_beside_a_long_transaction(Trio::new(), Level::Quorum);
+    write_beside_a_long_transaction(Trio::patient(), Level::All);
+}
+
+fn write_beside_a_long_transaction(mut trio: Trio, level: Level) {
     let tag = trio.tag([2, 1, 3]);
     let key = tag.trim_matches(['{', '}']);
     trio.call(&format!("INCR {key}"));
@@ -139,7 +143,7 @@ fn plain_writes_do_not_depose_busy_leaders() {
     trio.cores[2].forward_or_queue(header(command, key.as_bytes()), &args, reply_to);
     let mut longest_wait = 0;
     for _ in 0..20 {
-        trio.run(Level::Quorum, &[format!("SET {key} 0")]);
+        trio.run(level, &[format!("SET {key} 0")]);
         let seconds = (1..100).find(|_| !trio.wait(1).is_empty()).unwrap();
         longest_wait = longest_wait.max(seconds);
         assert_eq!(trio.replies, "+OK\r\n");
