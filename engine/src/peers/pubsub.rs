@@ -18,6 +18,7 @@ use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
 use gridkv_core::pubsub::streams::{IncomingStreams, OutgoingStream};
+use gridkv_core::replication::PeerShard;
 use gridkv_core::reply_to::LinkId;
 
 use super::PeerState;
@@ -38,6 +39,7 @@ fn member_state(core: &Core) -> Option<&ClusterState> {
 #[derive(Clone, Copy)]
 struct Route {
     link: LinkId,
+    peer: PeerShard,
     /// Set if the link leads to a third member.
     relayed: Option<Ends>,
     /// Set while the link is open.
@@ -55,6 +57,7 @@ impl Route {
         let link = links.get_mut(id)?;
         Some(Self {
             link: id,
+            peer: PeerShard { node: to, address: member.address, shard },
             relayed: None,
             connection: link.connection().filter(|_| link.is_open()).map(u64::from),
             is_failing: link.is_failing(),
@@ -108,7 +111,7 @@ impl Streams {
         &mut self,
         now: Now,
         links: &mut Links,
-        core: &Core,
+        core: &mut Core,
         router: &mut Router,
         (to, mut entries): (NodeId, Vec<u8>),
     ) -> bool {
@@ -116,6 +119,9 @@ impl Streams {
         let is_complete = router.admit_to_link(to, route.is_congested(), &mut entries);
         if entries.is_empty() || route.queued_bytes > QUEUED_BYTES_MAX {
             return false;
+        }
+        if let (Some(replication), Some(_)) = (&mut core.replication, route.connection) {
+            replication.on_published(route.peer, entries.len());
         }
         if member_state(core).is_some_and(|it| it.topology.version < VERSION_RELAY) {
             // A failed link keeps its queue until the next attempt.

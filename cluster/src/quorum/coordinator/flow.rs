@@ -5,6 +5,7 @@
 //! A clock request follows every [`MARK_BYTES`] of requests on a link. Peers answer it at once, so its
 //! reply acknowledges all bytes before it. Client requests, catch-up and consensus count alike. While too
 //! many bytes are unacknowledged, the core starts no request, and those wait in the sockets of their clients.
+//! The windows shrink while they take long to drain, because elections wait behind their contents.
 //!
 //! # Slow links
 //!
@@ -32,6 +33,9 @@ const MARK_BYTES: usize = 256 << 10;
 /// The size of a window, and the addition per millisecond of a round trip.
 const WINDOW_BYTES: usize = 2 << 20;
 const WINDOW_BYTES_PER_MILLISECOND: usize = 256 << 10;
+/// Links are congested if their full windows delay a mark by this much. Windows then shrink by the factor.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
+const CONGESTION_FACTOR: usize = 4;
 /// Older marks are merged, so that a silent peer costs bounded memory.
 const MARK_COUNT_MAX: usize = 1_024;
 /// A peer lags if another is ahead by this many marks, or by the second number if that link is slow too.
@@ -83,6 +87,7 @@ pub(super) struct Flow {
     period_ends_at: Instant,
     /// Set while the windows are full. They count until then, unless their peers are heard from.
     pub(super) full_until: Option<Instant>,
+    congested_until: Instant,
 }
 
 impl Flow {
@@ -153,11 +158,14 @@ impl Coordinator {
     }
 
     pub(super) fn check_windows(&mut self, now: Instant) {
-        let millis = self.skew.base_round_trip().as_millis() as usize;
-        let bytes_max = WINDOW_BYTES + WINDOW_BYTES_PER_MILLISECOND * millis;
-        let Flow { windows, moved_at, full_until, .. } = &mut self.flow;
+        let round_trip = self.skew.base_round_trip();
+        let bytes_max = (WINDOW_BYTES
+            + WINDOW_BYTES_PER_MILLISECOND * round_trip.as_millis() as usize)
+            / if self.is_congested(now) { CONGESTION_FACTOR } else { 1 };
+        let is_slow = self.has_slow_link(now);
+        let Flow { windows, moved_at, full_until, congested_until, .. } = &mut self.flow;
         let full = windows.iter().filter(|(_, it)| it.marked_bytes >= bytes_max);
-        let heard = full.map(|((node, _), it)| {
+        let heard = full.clone().map(|((node, _), it)| {
             (
                 *node,
                 moved_at.get(node).map_or(it.advanced_at, |at| it.advanced_at.max(*at)) + MEMORY,
@@ -167,6 +175,19 @@ impl Coordinator {
         let peer_count = self.view.as_ref().map_or(0, |it| it.reachable.len().saturating_sub(1));
         *full_until = peers.values().copied().min().filter(|_| peers.len() >= peer_count.min(2));
         probe!(full_until.is_some(), "the windows are full");
+        let mut oldest = full.filter_map(|(_, it)| it.marks.front());
+        if full_until.is_some()
+            && is_slow
+            && oldest.all(|it| now > it.2 + round_trip + QUEUE_DELAY_MAX)
+        {
+            *congested_until = now + MEMORY;
+        }
+    }
+
+    /// Returns true if the links have lately needed long to drain their windows.
+    #[inline]
+    pub fn is_congested(&self, now: Instant) -> bool {
+        now < self.flow.congested_until
     }
 
     /// Returns true if no request should start until the peers have received more of the earlier ones.

@@ -89,3 +89,17 @@ fn peer_lags_only_behind_a_faster_one() {
     script.coordinator.on_reply(script.now(), NodeId(3), marks[5][0], None);
     assert!(!is_lagging(&script));
 }
+
+#[test]
+fn windows_shrink_while_they_drain_slowly() {
+    for (steps, is_full) in [(1, false), (3, true)] {
+        let mut script = Script::new(3);
+        let marks = [2, 3].map(|node| (NodeId(node), fill(&mut script, node)));
+        transfer(&mut script, 2, STEP * steps);
+        for (node, mark) in marks {
+            script.coordinator.on_sent(script.now().at, (node, 0), 1 << 20);
+            script.coordinator.on_reply(script.now(), node, mark, None);
+        }
+        assert_eq!(script.coordinator.is_window_full(), is_full);
+    }
+}

@@ -159,6 +159,7 @@ pub struct Replication {
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
     waiting: flow::patience::Waiting,
+    uncounted: flow::Uncounted,
     pending: OpTable<CoordinatedRequest>,
     speculative: OpTable<SpeculativeRead>,
     /// Speculative reads that must start again as ordinary ones.
@@ -229,6 +230,7 @@ impl Replication {
             announced_at: None,
             queued: VecDeque::new(),
             waiting: flow::patience::Waiting::default(),
+            uncounted: flow::Uncounted::default(),
             pending: OpTable::new(0),
             speculative: OpTable::new(0),
             cancelled_reads: VecDeque::new(),
@@ -350,6 +352,7 @@ impl Replication {
     /// Queues a client request, which starts at the next event.
     #[inline]
     pub(crate) fn enqueue(&mut self, queued: QueuedRequest) {
+        self.uncounted.admitted_bytes += queued.request.memory_bytes();
         self.queued.push_back(queued);
     }
 

@@ -80,17 +80,21 @@ impl Server {
 
     /// Resumes the connections that stalled on link capacity or on the limit for pending work.
     pub(crate) fn wake_stalled(&mut self, state: &mut ServerState) {
-        for id in std::mem::take(&mut self.stalled) {
-            let Some(session) = self.session_mut(id) else { continue };
+        let mut waiting = std::mem::take(&mut self.stalled);
+        waiting.retain(|&id| {
+            let Some(session) = self.session_mut(id) else { return false };
             session.is_stalled = !session.can_resume(state) && !session.can_resume_split(state);
             if session.is_stalled {
                 self.awaits_slow_readers |= session.awaits_slow_readers(state);
                 self.awaits_capacity = true;
-                self.stalled.push(id);
-            } else {
-                self.resume(state, id);
+                return true;
             }
-        }
+            self.resume(state, id);
+            false
+        });
+        // Those that have had their turn go last.
+        waiting.append(&mut self.stalled);
+        self.stalled = waiting;
     }
 
     /// Closes clients that have been idle, or have not read their replies, for too long.

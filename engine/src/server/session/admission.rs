@@ -57,8 +57,10 @@ impl ServerState {
         if self.awaits_catalog && self.needs_catalog(command) {
             return Some(Pause::Blocked);
         }
-        // A publication may have to be held.
-        if command.keys.first == 0 && !(command.effects.announces() && self.core.has_held()) {
+        // A publication may have to be held, and shares the links to the peers.
+        let is_scarce =
+            || self.core.has_held() || self.core.replication.iter().any(|it| it.is_window_full());
+        if command.keys.first == 0 && !(command.effects.announces() && is_scarce()) {
             return None;
         }
         if self.is_full() {

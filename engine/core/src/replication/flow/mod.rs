@@ -7,7 +7,7 @@ use std::rc::Rc;
 use gridkv_cluster::wire::message::{NO_REPLY, Reply, ReplyKind, encode_key};
 use gridkv_cluster::{NodeId, Now, Version};
 
-use super::{Replication, ReplicationOutput};
+use super::{PeerShard, Replication, ReplicationOutput};
 use crate::reply_to::LinkId;
 
 /// The load that a core may have in flight, and the addition per millisecond of a round trip. Peers
@@ -16,12 +16,38 @@ const LOAD_MAX: usize = 1_024;
 const LOAD_PER_MILLISECOND: usize = 32;
 /// This many commands for a leader count as one, because they share their slot's rounds.
 const COMMANDS_PER_LOAD: usize = 16;
+/// The amount by which the requests of one event loop iteration may overfill the windows.
+const ADMITTED_BYTES_MAX: usize = 2 << 20;
+const ADMITTED_BYTES_MAX_IF_CONGESTED: usize = 256 << 10;
+
+/// The traffic that the windows do not include yet.
+#[derive(Default)]
+pub(super) struct Uncounted {
+    /// The size of the requests that have arrived since the outputs were polled.
+    pub(super) admitted_bytes: usize,
+    published: Vec<(PeerShard, usize)>,
+}
 
 impl Replication {
     /// Returns true if so much is in flight that no new request may start.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        self.waiting.has_ready || self.is_overloaded()
+        let bytes = self.uncounted.admitted_bytes;
+        self.waiting.has_ready
+            || self.is_overloaded()
+            || (bytes >= ADMITTED_BYTES_MAX_IF_CONGESTED
+                && (bytes >= ADMITTED_BYTES_MAX
+                    || self.coordinator.is_congested(self.last_event_at)))
+    }
+
+    /// Returns true if the peers must receive more of what was sent before anything is added.
+    pub fn is_window_full(&self) -> bool {
+        self.coordinator.is_window_full()
+    }
+
+    /// Counts `bytes` of pub/sub messages against the window of their link.
+    pub fn on_published(&mut self, to: PeerShard, bytes: usize) {
+        self.uncounted.published.push((to, bytes));
     }
 
     #[inline]
@@ -49,6 +75,12 @@ impl Replication {
     /// Returns the next output, oldest first, and counts it against the window of its link.
     pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
         let Some(output) = self.outputs.pop_front().or_else(|| self.batches.pop()) else {
+            self.uncounted.admitted_bytes = 0;
+            while let Some((to, bytes)) = self.uncounted.published.pop() {
+                if let mark @ Some(_) = self.count_sent(to, bytes) {
+                    return mark;
+                }
+            }
             return self.traces.poll().map(ReplicationOutput::Span);
         };
         let (to, bytes) = match &output {
@@ -56,13 +88,18 @@ impl Replication {
             ReplicationOutput::PeerRequests { to, messages, .. } => (*to, messages.len()),
             _ => return Some(output),
         };
-        if let Some(request) =
-            self.coordinator.on_sent(self.last_event_at, (to.node, to.shard), bytes)
-        {
-            let mutation = Rc::new(encode_key(&[], Version::ZERO));
-            self.outputs.push_front(ReplicationOutput::PeerRequest { to, request, mutation });
+        if let Some(mark) = self.count_sent(to, bytes) {
+            self.outputs.push_front(mark);
         }
         Some(output)
+    }
+
+    /// Returns the request whose reply acknowledges these bytes, if one is due.
+    #[inline]
+    fn count_sent(&mut self, to: PeerShard, bytes: usize) -> Option<ReplicationOutput> {
+        let request = self.coordinator.on_sent(self.last_event_at, (to.node, to.shard), bytes)?;
+        let mutation = Rc::new(encode_key(&[], Version::ZERO));
+        Some(ReplicationOutput::PeerRequest { to, request, mutation })
     }
 
     /// Records that bytes from a peer are arriving slowly on `link`, and reports that on the same link.
