@@ -229,6 +229,8 @@ pub struct AntiEntropy {
     repairs: VecDeque<Repair>,
     /// True once the first comparisons since startup have ended.
     has_caught_up: bool,
+    /// The bytes fetched before this core was cut off, until it has what it missed.
+    bytes_before_outage: Option<u64>,
     rng: Rng,
     stats: Stats,
     outputs: VecDeque<AntiEntropyOutput>,
@@ -255,6 +257,7 @@ impl AntiEntropy {
             required_since: None,
             repairs: VecDeque::new(),
             has_caught_up: false,
+            bytes_before_outage: None,
             rng: Rng::with_seed(seed),
             stats: Stats::default(),
             outputs: VecDeque::new(),
@@ -330,6 +333,7 @@ impl AntiEntropy {
         self.is_incomplete =
             self.is_recovering() || self.sections.iter().any(|it| it.needs_backfill(view));
         self.report_at = self.is_incomplete.then_some(now.at);
+        self.track_outage(view);
         self.schedule();
     }
 
@@ -661,6 +665,7 @@ impl AntiEntropy {
             peer.due_at = now + RETRY_DELAY;
         }
         self.has_caught_up = !self.has_first_comparisons();
+        self.track_outage(&view);
         self.expedite(now);
         self.schedule();
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::AntiEntropy;
 use crate::model::NodeId;
 use crate::model::time::Instant;
+use crate::quorum::View;
 
 /// Replicas differ by less than this after a restart of all members, or merely by the writes in flight.
 const BEHIND_BYTES_MIN: u64 = 1 << 20;
@@ -66,6 +67,27 @@ impl AntiEntropy {
     /// Returns true if this core has missed many writes before it started, and is still fetching them.
     pub fn is_catching_up(&self) -> bool {
         self.stats.record_bytes >= BEHIND_BYTES_MIN && self.has_first_comparisons()
+    }
+
+    /// Like [`AntiEntropy::is_catching_up`], but also for the writes that it missed while it was cut off.
+    pub fn is_behind(&self) -> bool {
+        let has_missed_much = |before| self.stats.record_bytes >= before + BEHIND_BYTES_MIN;
+        self.is_catching_up() || self.bytes_before_outage.is_some_and(has_missed_much)
+    }
+
+    pub(super) fn track_outage(&mut self, view: &View) {
+        if view.reachable.len() * 2 <= view.topology.members.len() {
+            self.bytes_before_outage = self.has_caught_up.then_some(self.stats.record_bytes);
+        } else {
+            let mut peers = self.sections.iter().flat_map(|it| &it.peers);
+            self.bytes_before_outage = self.bytes_before_outage.filter(|_| {
+                peers.any(|it| {
+                    it.has_missed_writes()
+                        && it.failed_count <= 1
+                        && view.reachable.contains(&it.node)
+                })
+            });
+        }
     }
 
     /// Returns the number of complete sections and the total number of sections.

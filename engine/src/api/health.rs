@@ -165,8 +165,9 @@ impl Handle {
         if is_draining {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }
-        if cores.iter().any(|core| core.is_catching_up) {
-            health.rejects_clients = true;
+        if cores.iter().any(|core| core.is_behind) {
+            // After an interruption of all links, every member may be behind.
+            health.rejects_clients |= cores.iter().any(|core| core.is_catching_up);
             health.degraded.push("catching up on the writes that this node has missed".to_owned());
         }
         let is_sound = health.unready.is_empty();
@@ -377,6 +378,7 @@ struct CoreHealth {
     /// True if the other members are still learning that this node is up.
     is_starting: bool,
     is_catching_up: bool,
+    is_behind: bool,
     stalls: Stalls,
 }
 
@@ -432,6 +434,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         fullness_reason: shards.capacity_warning(),
         is_disk_full: shards.iter().any(Shard::is_disk_full),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
+        is_behind: replication.as_ref().is_some_and(|it| it.is_behind()),
         is_catching_up: replication.as_ref().is_some_and(|it| it.is_catching_up()),
         stalls: core.stalls(),
     }

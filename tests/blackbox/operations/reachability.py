@@ -2,6 +2,7 @@
 
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from harness import UNTUNED, Cluster, Load, at, expect, until
 
@@ -67,6 +68,39 @@ def restart_waits_for_catch_up(cluster):
     expect(set(lengths) == {len(value)}, f"a ready member lacks {lengths.count(0)} keys")
 
 
+def member_reports_what_it_missed(cluster):
+    """A member returns from a partition. While it is behind, the leaders of some databases fail."""
+    a, b, c = cluster.nodes
+    c.stop()
+    c.start(repair_bandwidth="128KiB").ready()
+    cluster.settle()
+    client, databases = a.connect(), range(2, 16)
+    with cluster.partition(c.host):
+        until(lambda: not c.answers(), "the member to notice")
+        for database in databases:
+            client.must("SELECT", database)
+            for number in range(50):
+                client.must("SET", number, "v" * 50_000)
+    until(lambda: "catching up" in verdict(a), "the others to learn that it is behind")
+    cluster.kill([b])
+    for database in databases:
+        client.must("SELECT", database)
+        expect(client.must("EVAL", "return #redis.call('keys', '*')", 0) == 50, "a script misses a key")
+    expect("catching up" in verdict(c), "the scripts have waited for the member")
+
+
+def publisher_waits_for_slow_links(cluster):
+    """More is published than the queue of a link holds."""
+    subscribers, count = [subscribe(node, "bulk") for node in cluster.nodes[1:]], 500
+    cluster.limit_bandwidth(100)
+    with ThreadPoolExecutor() as pool:
+        readers = [pool.submit(lambda it: [int(it.read()[-1][:9]) for _ in range(count)], it) for it in subscribers]
+        for number in range(count):
+            cluster.nodes[0].client.must("PUBLISH", "bulk", f"{number:<100000}")
+        expect(all(it.result() == list(range(count)) for it in readers), "messages are lost")
+    cluster.limit_bandwidth(10_000)
+
+
 def scan_outlasts_slow_links(cluster):
     """Each reply of a member takes several seconds, and is requested only once."""
     client, keys = cluster.nodes[0].connect(), [f"{number:020000}" for number in range(100)]
@@ -87,8 +121,10 @@ def main():
         cluster.start(hosts=cluster.create_hosts(), **UNTUNED | dict(cores=2, pinned="false", sync_log="1MiB"))
         messages_pass_a_broken_link(cluster)
         cluster.settle()
+        publisher_waits_for_slow_links(cluster)
         scan_outlasts_slow_links(cluster)
         restart_waits_for_catch_up(cluster)
+        member_reports_what_it_missed(cluster)
 
 
 main()

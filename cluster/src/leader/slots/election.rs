@@ -107,6 +107,11 @@ impl<H: Host> SlotDriver<'_, H> {
         node != self.local && !is_excluded && may_lead(self.view, replicas, node)
     }
 
+    /// Returns true if the origin of the first group could turn to any other node.
+    pub(super) fn has_alternative(&self) -> bool {
+        self.replicas.current().iter().any(|node| self.is_alternative(&self.work.groups[0], *node))
+    }
+
     /// Returns true if this node can lead. Otherwise declines all groups.
     pub(super) fn check_eligible(&mut self) -> bool {
         let coordinator = &self.node.coordinator;
@@ -115,12 +120,10 @@ impl<H: Host> SlotDriver<'_, H> {
             .clock_check
             .get_or_insert_with(|| coordinator.clock_error(self.now).map_or(Ok(()), Err));
         let current = self.replicas.current();
-        let has_successor =
-            || current.iter().any(|node| self.is_alternative(&self.work.groups[0], *node));
         let error = match self.check_voter().map_err(OpError::Refused).and(clock) {
             Err(error) => error,
             Ok(()) if !current.contains(&self.local) => OpError::Refused(Reason::NotReplica),
-            Ok(()) if self.node.is_draining && has_successor() => OpError::NoLeader,
+            Ok(()) if self.node.is_draining && self.has_alternative() => OpError::NoLeader,
             Ok(()) => return true,
         };
         self.resign(Decline::Failed(error));

@@ -391,6 +391,8 @@ pub struct Effects<W> {
     pub has_parts: bool,
     /// The packed keys that they need but are not [`Current`].
     pub missing: Vec<u8>,
+    /// True if they need all keys of the slot, while this replica is far behind the others.
+    pub awaits_catch_up: bool,
     /// The keys whose records were read and are plain writes (R2).
     pub witnesses: KeyList,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.

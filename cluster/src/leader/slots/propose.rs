@@ -125,7 +125,11 @@ impl<H: Host> SlotDriver<'_, H> {
             return Err(RecordError::Busy);
         }
         self.host.discard_waits();
-        if effects.is_blocked {
+        if effects.is_blocked && effects.awaits_catch_up && self.has_alternative() {
+            // All other commands of the slot would wait too.
+            self.resign(Decline::Failed(OpError::NoLeader));
+            return Ok(());
+        } else if effects.is_blocked {
             std::mem::swap(&mut self.work.keys, &mut effects.missing);
             self.new_round(Phase::Fetch { count: usize::MAX });
             self.send_round(false);

@@ -83,6 +83,11 @@ impl Replication {
         self.anti_entropy.is_catching_up()
     }
 
+    /// Like [`Replication::is_catching_up`], but also after this core was cut off.
+    pub fn is_behind(&self) -> bool {
+        self.anti_entropy.is_behind()
+    }
+
     /// Returns the reachable members whose replicas can be queried, including this node unless it
     /// has lost its data.
     pub fn readable_nodes(&self) -> BTreeSet<NodeId> {

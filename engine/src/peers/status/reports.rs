@@ -148,7 +148,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 7] {
     let is_stalled = stalls.oldest.is_some() || stalls.timing_out_for.is_some();
     let shards = &host.state().core.shards;
     let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
-    let is_catching_up = host.replication().is_some_and(Replication::is_catching_up);
+    let is_catching_up = host.replication().is_some_and(Replication::is_behind);
     let is_unreliable = has_failed
         || is_catching_up
         || warning.is_some()

@@ -263,7 +263,9 @@ impl Host for SlotHost<'_> {
         std::mem::swap(&mut effects.missing, &mut view.batch.missing);
         std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
         std::mem::swap(&mut effects.absent, &mut view.batch.absent);
-        if std::mem::take(&mut view.batch.needs_slot) {
+        let needs_slot = std::mem::take(&mut view.batch.needs_slot);
+        effects.awaits_catch_up = needs_slot && self.anti_entropy.is_behind();
+        if needs_slot {
             self.anti_entropy.expedite_merge(self.now, self.slot.first());
         }
         (current, effects)
