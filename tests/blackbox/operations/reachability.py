@@ -1,6 +1,8 @@
 """A broken link, slow links, and a member that returns far behind. Usage: reachability.py GRIDKV"""
 
+import itertools
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -101,6 +103,31 @@ def publisher_waits_for_slow_links(cluster):
     cluster.limit_bandwidth(10_000)
 
 
+def pops_outlast_an_interrupted_burst(cluster):
+    """After the interruption, the questions about their outcomes wait behind the burst."""
+    clients = [node.connect() for node in cluster.nodes for _ in range(6)]
+    for number, client in enumerate(clients):
+        client.must("RPUSH", f"queue:{number}", *range(2000))
+    cluster.limit_bandwidth(20)
+    is_over = threading.Event()
+
+    def consume(number):
+        for expected in itertools.takewhile(lambda _: not is_over.wait(0.02), range(2000)):
+            expect(clients[number].must("LPOP", f"queue:{number}") == str(expected), "an element is lost")
+
+    with ThreadPoolExecutor(100) as pool:
+        tasks = [pool.submit(consume, number) for number in range(len(clients))]
+        tasks += [pool.submit(cluster.nodes[i % 3].connect().must, "SET", f"burst:{i}", "v" * 500_000) for i in range(60)]
+        time.sleep(0.5)
+        with cluster.cut(itertools.combinations([node.host for node in cluster.nodes], 2)):
+            time.sleep(15)
+        is_over.set()
+        for task in tasks:
+            task.result()
+    cluster.limit_bandwidth(10_000)
+    cluster.settle()
+
+
 def scan_outlasts_slow_links(cluster):
     """Each reply of a member takes several seconds, and is requested only once."""
     client, keys = cluster.nodes[0].connect(), [f"{number:020000}" for number in range(100)]
@@ -123,6 +150,7 @@ def main():
         cluster.settle()
         publisher_waits_for_slow_links(cluster)
         scan_outlasts_slow_links(cluster)
+        pops_outlast_an_interrupted_burst(cluster)
         restart_waits_for_catch_up(cluster)
         member_reports_what_it_missed(cluster)
 

@@ -444,7 +444,9 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         // Receipts must have expired by the monotonic clock as well, because the wall clock may jump.
         let accepted_at = self.state.accepted_at.max(self.node.started_at.unwrap_or_default());
-        let is_old = self.now.at > accepted_at + self.node.config.patience() + RECEIPT_MARGIN * 2;
+        let lifetime = self.node.config.patience()
+            + self.node.coordinator.transit_time(self.now.at, self.local);
+        let is_old = self.now.at > accepted_at + lifetime + RECEIPT_MARGIN * 2;
         if self.state.head.is_large()
             && self.state.head.trim(if is_old { self.now.wall } else { WallTime::EPOCH })
         {

@@ -44,6 +44,8 @@ const LAG_MARK_COUNTS: [usize; 2] = [8, 32];
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// What is known about a link counts for this long.
 const MEMORY: Duration = Duration::from_secs(1);
+/// If all windows are full, they count for this long. Silent links have usually failed by then.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The time for which a request may be on slow links.
 pub const TRANSIT_MAX: Duration = Duration::from_secs(60);
 
@@ -166,13 +168,19 @@ impl Coordinator {
         let Flow { windows, moved_at, full_until, congested_until, .. } = &mut self.flow;
         let full = windows.iter().filter(|(_, it)| it.marked_bytes >= bytes_max);
         let heard = full.clone().map(|((node, _), it)| {
-            (
-                *node,
-                moved_at.get(node).map_or(it.advanced_at, |at| it.advanced_at.max(*at)) + MEMORY,
-            )
+            (*node, moved_at.get(node).map_or(it.advanced_at, |at| it.advanced_at.max(*at)))
         });
-        let peers: BTreeMap<_, _> = heard.filter(|(_, until)| now < *until).collect();
+        let mut peers: BTreeMap<_, _> = heard.collect();
         let peer_count = self.view.as_ref().map_or(0, |it| it.reachable.len().saturating_sub(1));
+        // What is sent into an interruption would all be sent again at once.
+        let has_no_room = peer_count > 0 && peers.len() >= peer_count;
+        let memory = if has_no_room {
+            self.config.quorum_timeout.clamp(MEMORY, SILENCE_MAX)
+        } else {
+            MEMORY
+        };
+        peers.values_mut().for_each(|at| *at = *at + memory);
+        peers.retain(|_, until| now < *until);
         *full_until = peers.values().copied().min().filter(|_| peers.len() >= peer_count.min(2));
         probe!(full_until.is_some(), "the windows are full");
         let mut oldest = full.filter_map(|(_, it)| it.marks.front());
@@ -224,8 +232,10 @@ impl Coordinator {
         self.flow.moved_at.values().any(|at| now < *at + MEMORY)
     }
 
-    /// Returns the time to allow for a request to reach `node`, beyond its timeout.
+    /// Returns the time to allow for a request to reach `node`, beyond its timeout. A patient request
+    /// always gets it, because the link may be slow by the time that its outcome must be asked for.
     pub fn transit_time(&self, now: Instant, node: NodeId) -> Duration {
-        if self.is_link_slow(now, node) { TRANSIT_MAX } else { Duration::ZERO }
+        let is_patient = !self.config.quorum_timeout.is_zero();
+        if is_patient || self.is_link_slow(now, node) { TRANSIT_MAX } else { Duration::ZERO }
     }
 }

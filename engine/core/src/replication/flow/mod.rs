@@ -32,12 +32,7 @@ impl Replication {
     /// Returns true if so much is in flight that no new request may start.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        let bytes = self.uncounted.admitted_bytes;
-        self.waiting.has_ready
-            || self.is_overloaded()
-            || (bytes >= ADMITTED_BYTES_MAX_IF_CONGESTED
-                && (bytes >= ADMITTED_BYTES_MAX
-                    || self.coordinator.is_congested(self.last_event_at)))
+        self.waiting.has_ready || self.is_overloaded()
     }
 
     /// Returns true if the peers must receive more of what was sent before anything is added.
@@ -52,7 +47,11 @@ impl Replication {
 
     #[inline]
     pub(super) fn is_overloaded(&self) -> bool {
+        let bytes = self.uncounted.admitted_bytes;
         if self.coordinator.is_window_full()
+            || (bytes >= ADMITTED_BYTES_MAX_IF_CONGESTED
+                && (bytes >= ADMITTED_BYTES_MAX
+                    || self.coordinator.is_congested(self.last_event_at)))
             || self.coordinator.op_bytes() > self.config.op_bytes_max / 4 * 3
         {
             return true;

@@ -206,6 +206,7 @@ impl Replication {
                     return;
                 }
                 let queued = self.waiting.remove(number);
+                self.uncounted.admitted_bytes += queued.request.memory_bytes();
                 self.start_request(now, shards, queued);
             }
         }
