@@ -59,8 +59,9 @@ fn check_address_changes(spec: &Spec, seed: u64) {
         load.wait_for_streak("service at the new addresses", 30);
         eprint_line(&format!("{:.2?} after their start all clients are served", started.elapsed()));
         cluster.wait_until_healthy();
-        let ports = cluster.members.iter_mut().flat_map(|it| core_ports(&mut it.connect()));
-        let clients: BTreeSet<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+        let master = |it: &mut Member| format!("127.0.0.1:{}", core_ports(&mut it.connect())[0]);
+        let clients = cluster.members.iter_mut().map(master);
+        let clients: BTreeSet<String> = clients.collect();
         for member in &mut cluster.members {
             let expected = addresses.iter().map(ToString::to_string).collect();
             let expected = [expected, clients.clone()];
