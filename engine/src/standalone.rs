@@ -1,6 +1,7 @@
 //! The plugin of a build without the feature `node`: the engine serves only the embedded API.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use gridkv_cluster::{Now, WallTime};
 use gridkv_core::shard::Layout;
@@ -25,7 +26,7 @@ impl Plugin for Standalone {
         &self,
         config: &Config,
         _: Layout,
-        _: Option<&DataDir>,
+        _: Option<&Arc<DataDir>>,
         _: WallTime,
     ) -> Result<Resources, OpenError> {
         let options = [

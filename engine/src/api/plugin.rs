@@ -38,7 +38,7 @@ pub(crate) trait Plugin: Send + Sync {
         &self,
         config: &Config,
         layout: Layout,
-        data: Option<&DataDir>,
+        data: Option<&Arc<DataDir>>,
         now: WallTime,
     ) -> Result<Resources, OpenError>;
 
@@ -123,7 +123,7 @@ pub(crate) fn open_resources(
     data: Option<&Arc<DataDir>>,
     now: WallTime,
 ) -> Result<Resources, OpenError> {
-    let mut resources = plugin.open(config, layout, data.map(Arc::as_ref), now)?;
+    let mut resources = plugin.open(config, layout, data, now)?;
     let snapshots = Arc::new(Snapshots::new(data, now, config)?);
     let (single_flight, keyspaces, lines) = Default::default();
     resources.state.push(Arc::new(ApiState { plugin, single_flight, keyspaces, lines }));

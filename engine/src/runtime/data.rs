@@ -72,11 +72,15 @@ impl DataDir {
             directory.replace_missing_shards()?;
         } else {
             directory.verify_shards()?;
+            directory.verify_node_files()?;
         }
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
         if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
             reshard(&mut directory, shard_count, method)?;
+        }
+        if let Err(error) = directory.record_node_files() {
+            tracing::warn!(%error, "the loss of functions or restored users would go unnoticed");
         }
         tracing::info!(
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,

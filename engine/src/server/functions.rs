@@ -6,18 +6,17 @@
 //! # Invariants
 //!
 //! - A standalone node stores a change before it takes effect.
-//! - A damaged file prevents the start.
+//! - A lost or damaged file prevents its start, until the operator accepts the loss.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use gridkv_core::commands::rdb::{dump_libraries, restore_libraries};
 use gridkv_core::commands::scripts::functions::{Change, Libraries, Library};
-use gridkv_storage::atomic_file::replace_with_spare;
 use gridkv_storage::directory::FUNCTIONS;
 
+use crate::config::Config;
 use crate::error::OpenError;
 use crate::runtime::data::DataDir;
 
@@ -26,26 +25,32 @@ pub(crate) struct Functions {
     current: Mutex<Arc<Libraries>>,
     /// Incremented after each change.
     version: AtomicU64,
-    file: Option<PathBuf>,
+    /// Weak, so that the directory is unlocked at shutdown.
+    data: Option<Weak<DataDir>>,
     /// Set while a client of this node changes the libraries.
     pub(crate) is_changing: AtomicBool,
 }
 
 impl Functions {
     /// Loads the file of a data directory, if there is one.
-    pub(crate) fn open(data: Option<&DataDir>) -> Result<Self, OpenError> {
-        let Some(file) = data.map(|it| it.directory().path().join(FUNCTIONS)) else {
-            return Ok(Self::default());
-        };
-        let damaged =
-            || io::Error::other("the file is damaged; remove it and load the libraries again");
-        let changes = match std::fs::read(&file) {
+    pub(crate) fn open(config: &Config, data: Option<&Arc<DataDir>>) -> Result<Self, OpenError> {
+        let Some(data) = data else { return Ok(Self::default()) };
+        let functions = Self { data: Some(Arc::downgrade(data)), ..Self::default() };
+        let file = data.directory().path().join(FUNCTIONS);
+        let changes = match std::fs::read(&file).map(|bytes| decode(&bytes)) {
+            Ok(Some(changes)) => Ok(changes),
+            Ok(None) if config.accepts_loss || data.is_member() => {
+                tracing::warn!(path = %file.display(), "discarding a damaged file of functions");
+                functions.store(&Libraries::default()).map(|()| Vec::new())
+            }
+            Ok(None) => Err(io::Error::other(
+                "the file is damaged; start once with `--accept-loss`, and load the libraries again",
+            )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read.and_then(|bytes| decode(&bytes).ok_or_else(damaged)),
+            Err(error) => Err(error),
         };
         let changes = changes
             .map_err(|source| OpenError::Data { path: file.display().to_string(), source })?;
-        let functions = Self { file: Some(file), ..Self::default() };
         functions.install(&changes);
         Ok(functions)
     }
@@ -63,8 +68,10 @@ impl Functions {
 
     /// Replaces the file of a standalone node. Blocks until it is durable.
     pub(crate) fn store(&self, libraries: &Libraries) -> io::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
-        replace_with_spare(file, &dump_libraries(libraries.all().map(|it| it.encode())))
+        let Some(data) = &self.data else { return Ok(()) };
+        let data = data.upgrade().ok_or(io::ErrorKind::Interrupted)?;
+        let bytes = dump_libraries(libraries.all().map(|it| it.encode()));
+        data.directory().replace_functions(&bytes).map_err(io::Error::other)
     }
 }
 

@@ -54,7 +54,7 @@ impl Plugin for ServerPlugin {
         &self,
         config: &Config,
         layout: Layout,
-        data: Option<&DataDir>,
+        data: Option<&Arc<DataDir>>,
         now: WallTime,
     ) -> Result<Resources, OpenError> {
         let (tls_listener, tls_socket) = TlsListener::open(&config.tls)?.unzip();
@@ -84,9 +84,9 @@ impl Plugin for ServerPlugin {
             next_client_id: AtomicU64::new(1),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
-            functions: Functions::open(data)?,
+            functions: Functions::open(config, data)?,
             monitor_inboxes: Arc::default(),
-            users: config.load_users(data)?,
+            users: config.load_users(data.map(Arc::as_ref))?,
         });
         let state: Vec<Arc<dyn Any + Send + Sync>> = vec![
             Arc::<ServerNode>::clone(&server),

@@ -9,6 +9,10 @@
 //! created_ms = 1795305600000
 //! progress = [["5f0c2e9d41b7a366", "000000000000002a"], ...]    format 4, in a data directory
 //! digests = ["9b1d0c7e55aa3f02", ...]                           format 4, in a snapshot
+//!
+//! [node_files]                                                  format 4, in a data directory
+//! functions = ["4c7a09e2d1f3b865"]
+//! has_users = false
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
@@ -68,6 +72,24 @@ pub(super) struct Manifest {
     /// In a snapshot, the digest of each shard's files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) digests: Vec<Hex>,
+    #[serde(default, skip_serializing_if = "NodeFiles::is_empty")]
+    pub(super) node_files: NodeFiles,
+}
+
+/// The files of a data directory that belong to no shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NodeFiles {
+    /// The digests that the file of function libraries may have, or nothing if it need not exist.
+    pub(super) functions: Vec<Hex>,
+    /// True if the file of restored users must exist.
+    pub(super) has_users: bool,
+}
+
+impl NodeFiles {
+    const fn is_empty(&self) -> bool {
+        self.functions.is_empty() && !self.has_users
+    }
 }
 
 /// A 16-byte secret, serialized as 32 hexadecimal digits.
@@ -105,6 +127,7 @@ impl Manifest {
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
             progress: Vec::new(),
             digests: Vec::new(),
+            node_files: NodeFiles::default(),
         };
         assert_eq!(manifest.validate(), Ok(()));
         manifest
@@ -127,7 +150,7 @@ impl Manifest {
 
     /// Returns the manifest of a snapshot.
     pub(super) fn with_digests(&self, digests: Vec<Hex>) -> Self {
-        Self { digests, ..self.with_progress(&[]) }
+        Self { digests, node_files: NodeFiles::default(), ..self.with_progress(&[]) }
     }
 
     /// Returns the lineage of each shard for a new run.

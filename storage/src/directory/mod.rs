@@ -30,6 +30,7 @@
 
 mod lock;
 mod manifest;
+mod node_files;
 mod progress;
 mod resharding;
 mod snapshot;
@@ -116,6 +117,8 @@ pub struct Directory {
     lineages: Vec<Lineage>,
     /// `None` for a snapshot, which no node writes to. The mutex orders the writes of the manifest.
     lock: Mutex<Option<Lock>>,
+    /// Those that the manifest on disk has. Locked after `lock`.
+    node_files: Mutex<manifest::NodeFiles>,
 }
 
 /// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
@@ -217,6 +220,15 @@ pub enum DirectoryError {
     )]
     ShardMissing {
         /// The shard's directory.
+        path: PathBuf,
+    },
+    /// The function libraries or the restored users are not those of the last run.
+    #[error(
+        "{path} is missing, damaged or replaced: put it back, or start once with `--accept-loss` and \
+         define its contents again"
+    )]
+    FileLost {
+        /// Path of the file.
         path: PathBuf,
     },
     /// A system call failed.
@@ -358,7 +370,8 @@ impl Directory {
         lock: Option<Lock>,
     ) -> Result<Self, DirectoryError> {
         let lineages = manifest.lineages(random_id(path)? as u64);
-        Ok(Self { path: path.to_owned(), manifest, is_new: false, lineages, lock: lock.into() })
+        let (lock, node_files) = (lock.into(), manifest.node_files.clone().into());
+        Ok(Self { path: path.to_owned(), manifest, is_new: false, lineages, lock, node_files })
     }
 
     /// Creates the directory's contents. The directory must be locked, and may contain only the

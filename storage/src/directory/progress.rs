@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::sync::PoisonError;
 
+use super::manifest::NodeFiles;
 use super::{Directory, DirectoryError, LOCK, MANIFEST, io, sync_directory};
 use crate::atomic_file::{replace_with_spare, set_aside};
 use crate::lineage::{Lineage, Progress};
@@ -22,26 +23,32 @@ impl Directory {
     ///
     /// [`DirectoryError`] if the manifest cannot be replaced. The directory remains usable.
     pub fn record_progress(&self) -> Result<(), DirectoryError> {
-        self.write_progress(|index| self.lineage(index).latest())
+        self.update_manifest(|index| self.lineage(index).latest(), None)
     }
 
-    fn write_progress(
+    /// Replaces the manifest, unless it is up to date. `node_files` is `None` if those are unchanged.
+    pub(super) fn update_manifest(
         &self,
         progress_of: impl Fn(u16) -> Option<Progress>,
+        node_files: Option<NodeFiles>,
     ) -> Result<(), DirectoryError> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.path.join(MANIFEST);
         let progress: Vec<_> = (0..self.shard_count()).map(progress_of).collect();
         let is_recorded = self.lineages.iter().map(Lineage::recorded).eq(progress.iter().copied());
-        if is_recorded && path.exists() {
+        let mut recorded_files = self.node_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let node_files = node_files.unwrap_or_else(|| recorded_files.clone());
+        if is_recorded && node_files == *recorded_files && path.exists() {
             return Ok(());
         }
         // If the directory has been moved, another node may use the path by now.
         if !lock.as_ref().is_some_and(|lock| lock.is_in(&self.path)) {
             return Err(io("find", &self.path.join(LOCK))(ErrorKind::NotFound.into()));
         }
-        let text = self.manifest.with_progress(&progress).to_text();
-        replace_with_spare(&path, text.as_bytes()).map_err(io("write", &path))?;
+        let mut manifest = self.manifest.with_progress(&progress);
+        manifest.node_files = node_files;
+        replace_with_spare(&path, manifest.to_text().as_bytes()).map_err(io("write", &path))?;
+        *recorded_files = manifest.node_files;
         for (lineage, progress) in self.lineages.iter().zip(progress) {
             lineage.on_recorded(progress);
         }
@@ -72,7 +79,10 @@ impl Directory {
         }
         // A shard without any progress would be taken for a new one.
         let placeholder = |index| missing.contains(&index).then(Progress::default);
-        self.write_progress(|index| self.lineage(index).latest().or_else(|| placeholder(index)))?;
+        self.update_manifest(
+            |index| self.lineage(index).latest().or_else(|| placeholder(index)),
+            None,
+        )?;
         for path in missing.iter().map(|index| self.shard_path(*index)) {
             set_aside(&path)
                 .and_then(|()| std::fs::create_dir(&path))

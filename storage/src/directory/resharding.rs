@@ -50,6 +50,7 @@ impl Directory {
         let absent = || DirectoryError::Absent { path: self.path.clone() };
         self.manifest = read_manifest(&self.path)?.ok_or_else(absent)?;
         self.lineages = self.manifest.lineages(random_id(&self.path)? as u64);
+        self.node_files = self.manifest.node_files.clone().into();
         Ok(copy_result)
     }
 }

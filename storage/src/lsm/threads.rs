@@ -25,7 +25,7 @@ use gridkv_cluster::Token;
 use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
-use super::recovery::files::has_missing_files;
+use super::recovery::files::{JournalWatch, has_missing_files};
 use super::trees::{DiskUsage, Trees};
 use super::undo::ReplacedValue;
 use crate::backend::{LogPosition, Ticket};
@@ -166,7 +166,10 @@ impl Writer {
     pub(super) fn start(trees: Trees, ledger: Ledger, replies: ReplySender) -> io::Result<Self> {
         let (jobs, receiver) = crossbeam_channel::unbounded();
         let has_missing_files = Arc::default();
+        let mut journals = JournalWatch::default();
+        journals.check(&trees);
         let state = WriterState {
+            journals,
             trees,
             ledger,
             replies,
@@ -221,6 +224,7 @@ struct WriterState {
     /// The time of the next search for missing files, and the result of the last.
     file_check_at: Instant,
     suspects_missing_files: bool,
+    journals: JournalWatch,
     has_missing_files: Arc<AtomicBool>,
 }
 
@@ -259,12 +263,13 @@ impl WriterState {
         let is_ledger_missing = self.ledger.restore_file();
         let is_suspected = has_missing_files(&self.trees);
         let was_suspected = std::mem::replace(&mut self.suspects_missing_files, is_suspected);
-        let is_missing = is_ledger_missing || (is_suspected && was_suspected);
+        let is_journal_damaged = self.journals.check(&self.trees);
+        let is_missing = is_ledger_missing || is_journal_damaged || (is_suspected && was_suspected);
         if !self.has_missing_files.swap(is_missing, Ordering::Relaxed) && is_missing {
             tracing::error!(
                 path = %self.trees.records.path().display(),
-                "a file in use was removed; a clean shutdown saves the data of a journal, but not \
-                 that of a table"
+                "a file in use was removed, replaced or truncated; a clean shutdown saves the data of \
+                 a journal, but not that of a table"
             );
         }
         let pause = FILE_CHECK_INTERVAL.max(started_at.elapsed() * FILE_CHECK_DIVISOR);
@@ -275,7 +280,8 @@ impl WriterState {
         self.ledger.restore_file();
         self.ledger.close(&self.trees)?;
         // Once the memtables are flushed, no journal is needed.
-        if has_missing_files(&self.trees) { self.trees.flush() } else { Ok(()) }
+        let is_incomplete = self.journals.check(&self.trees) || has_missing_files(&self.trees);
+        if is_incomplete { self.trees.flush() } else { Ok(()) }
     }
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {

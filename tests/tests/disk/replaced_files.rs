@@ -51,6 +51,9 @@ fn write(server: &ServerProcess, backend: &str, round: usize) {
         assert!(error.starts_with("DISKFULL"), "{error}");
         false
     });
+    let library =
+        format!("#!lua name=it\nredis.register_function('round', function() return {round} end)");
+    assert_eq!(client.call(&["FUNCTION", "LOAD", "REPLACE", &library]), bulk("it"));
     if backend == "lsm" && round < LAST_ROUND {
         // This flushes the memtables, so that there are tables.
         for number in 0..48 {
@@ -70,6 +73,8 @@ fn has_value(found: &Value, number: usize, round: usize) -> bool {
 
 fn has_all_data(server: &ServerProcess) -> bool {
     read(server).iter().enumerate().all(|(number, it)| has_value(it, number, LAST_ROUND))
+        && server.connect().cmd("FCALL round 0")
+            == Value::Integer(LAST_ROUND.try_into().expect("it is small"))
 }
 
 fn remove(path: &Path) {
@@ -170,7 +175,7 @@ fn check_each_path(backend: &str, stride: usize) {
     };
     let paths = walk(&last, "shard-0000".as_ref());
     let paths = paths.into_iter().filter(|it| !is_redundant(&last, it));
-    for path in paths.chain(["MANIFEST", "LOCK"].map(PathBuf::from)) {
+    for path in paths.chain(["MANIFEST", "LOCK", "functions"].map(PathBuf::from)) {
         let (name, target) = (path.display(), data.join(&path));
         // Without the secret in the manifest, no key can be found.
         if path != Path::new("MANIFEST") {
@@ -352,6 +357,24 @@ fn running_node_restores_removed_files() {
         write(&server, "file", LAST_ROUND);
         drop(server);
         assert!(has_all_data(&start("file", &data)));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn running_node_reports_truncated_files() {
+    for backend in ["file", "lsm"] {
+        let (_root, data) = temp_path("data");
+        let server = start(backend, &data);
+        write(&server, backend, LAST_ROUND);
+        let mut paths = walk(&data, "shard-0000".as_ref());
+        paths.retain(|it| it.extension().is_some_and(|it| it == "log" || it == "jnl"));
+        paths.iter().for_each(|it| fs::write(data.join(it), "").unwrap());
+        wait_for("the damage is reported", || status(&server).starts_with("DEGRADED"));
+        if backend == "file" {
+            let error = server.connect().cmd("GRIDKV SNAPSHOT partial");
+            assert!(error_text(&error).contains("truncated"), "{error:?}");
+        }
     }
 }
 

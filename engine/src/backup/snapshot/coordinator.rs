@@ -263,6 +263,11 @@ impl Coordinator {
             files.extend(names);
             record_count += rolled.record_count;
         }
+        // A snapshot without those records must not replace the earlier ones.
+        #[cfg(feature = "file")]
+        if self.caller.node().config.storage == "file" {
+            gridkv_storage::file::verify_segment_sizes(self.data.directory(), &files)?;
+        }
         let created_ms = self.created_at.as_millis();
         let part = self.part(ownership, cut)?;
         let token_key = self.caller.node().token_keys.current();

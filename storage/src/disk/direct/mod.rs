@@ -490,7 +490,7 @@ impl Disk for DirectDisk {
     }
 
     fn has_missing_files(&self) -> bool {
-        self.watch.as_ref().is_some_and(Watch::has_alarm)
+        self.watch.as_ref().is_some_and(Watch::has_missing_files)
     }
 
     fn restore_missing_files(&mut self) {

@@ -9,11 +9,15 @@
 //! The caller only reads the change time of the open directory. Searching and restoring use paths
 //! and may block, so each runs on a temporary thread.
 //!
+//! A file that is truncated leaves its directory unchanged, so the caller also checks a few sizes at a time.
+//! Such a file cannot be restored, and is reported for as long as it is open.
+//!
 //! # Invariants
 //!
 //! - While a file is copied, no operation other than a read is in flight. The others are deferred.
 //! - Nothing is restored once the path of the directory's parent leads elsewhere.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
@@ -36,6 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A missing file is reported for this long, so that it is seen even if it is restored at once.
 const ALARM_TIME: Duration = Duration::from_secs(10);
+/// The number of files whose size is checked in each interval.
+const SIZE_CHECK_COUNT: usize = 128;
 const COPY_BYTES: usize = 1 << 20;
 const FILE_MODE: u32 = 0o640;
 
@@ -75,6 +81,9 @@ pub(super) struct Watch {
     searched: [Option<(i64, i64)>; 2],
     deferred: Vec<(OpId, Op)>,
     alarm_until: Option<Instant>,
+    /// The file with which the check of sizes continues.
+    next_file: FileId,
+    truncated: BTreeSet<FileId>,
 }
 
 impl Watch {
@@ -82,8 +91,12 @@ impl Watch {
         self.due_at
     }
 
-    pub(super) const fn has_alarm(&self) -> bool {
+    const fn has_alarm(&self) -> bool {
         self.alarm_until.is_some()
+    }
+
+    pub(super) fn has_missing_files(&self) -> bool {
+        self.has_alarm() || !self.truncated.is_empty()
     }
 
     /// Takes an operation that must wait for a copy, or returns it.
@@ -154,6 +167,8 @@ impl DirectDisk {
             searched: [None; 2],
             deferred: Vec::new(),
             alarm_until: None,
+            next_file: FileId(0),
+            truncated: BTreeSet::new(),
         });
         Ok(())
     }
@@ -257,10 +272,28 @@ impl DirectDisk {
         self.watch = Some(watch);
     }
 
+    fn check_sizes(&self, watch: &mut Watch) {
+        watch.truncated.retain(|it| self.files.contains_key(it));
+        let mut files = self.files.range(watch.next_file..);
+        for (id, file) in files.by_ref().take(SIZE_CHECK_COUNT) {
+            if let Ok(stat) = rustix::fs::fstat(&file.fd)
+                && stat.st_size.unsigned_abs() < file.bytes
+                && watch.truncated.insert(*id)
+            {
+                tracing::error!(
+                    path = %path_of(&self.path, Some(*id)).display(),
+                    "a file in use was truncated; export the keys while they are still cached"
+                );
+            }
+        }
+        watch.next_file = files.next().map_or(FileId(0), |(id, _)| *id);
+    }
+
     /// Returns the time until the next step.
     fn step_watch(&mut self, watch: &mut Watch, now: Instant) -> Duration {
         match std::mem::replace(&mut watch.stage, Stage::Idle) {
             Stage::Idle => {
+                self.check_sizes(watch);
                 let stat = rustix::fs::fstat(&self.directory).ok();
                 let changed_at = stat.map(|it| (it.st_ctime, it.st_ctime_nsec as i64));
                 if watch.searched == [changed_at; 2] {

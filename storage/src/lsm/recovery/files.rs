@@ -8,8 +8,10 @@
 //! lsm/keyspaces/N/vN          a version, which lists the files in tables/ and blobs/
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use fjall::{AbstractTree as _, Keyspace};
@@ -144,4 +146,26 @@ pub(in crate::lsm) fn has_missing_files(trees: &Trees) -> bool {
     list_journals(directory).is_ok_and(|it| it.len() < trees.database.journal_count())
         || !has_catalog(directory)
         || !trees.all().into_iter().all(is_complete)
+}
+
+/// Notices that a journal of an open database has been replaced or truncated. fjall only appends to them.
+#[derive(Default)]
+pub(in crate::lsm) struct JournalWatch {
+    /// The inode and the size of each journal at the last check.
+    seen: BTreeMap<PathBuf, (u64, u64)>,
+    is_damaged: bool,
+}
+
+impl JournalWatch {
+    /// Returns true if that has happened at any time since the first check.
+    pub(in crate::lsm) fn check(&mut self, trees: &Trees) -> bool {
+        let paths = list_journals(parent_of(parent_of(trees.records.path()))).unwrap_or_default();
+        let describe = |path: PathBuf| path.metadata().ok().map(|it| (path, (it.ino(), it.len())));
+        let found: BTreeMap<_, _> = paths.into_iter().filter_map(describe).collect();
+        self.is_damaged |= found.iter().any(|(path, (inode, bytes))| {
+            self.seen.get(path).is_some_and(|seen| seen.0 != *inode || seen.1 > *bytes)
+        });
+        self.seen = found;
+        self.is_damaged
+    }
 }

@@ -79,7 +79,10 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
     let directory = Directory::open(path).map_err(|error| error_chain(&error))?;
     Ok(match read_token_secret(&path.join(TOPOLOGY))? {
         Some(secret) => (directory.with_token_secret(secret), Role::Member),
-        None => (directory, Role::Standalone),
+        None => {
+            directory.verify_node_files().map_err(|error| error_chain(&error))?;
+            (directory, Role::Standalone)
+        }
     })
 }
 

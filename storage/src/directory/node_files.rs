@@ -1,0 +1,129 @@
+//! Records in the manifest the files that belong to no shard, so that their loss is noticed.
+//!
+//! The function libraries are identified by their digest. The restored users only have to exist, because an
+//! operator may edit them.
+//!
+//! # Invariants
+//!
+//! - While a file is being replaced, the manifest admits both of its versions, so a crash is not taken for a loss.
+//! - A file that appears where none was recorded is not a loss.
+
+use std::io::ErrorKind;
+use std::sync::PoisonError;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::manifest::{Hex, NodeFiles};
+use super::{Directory, DirectoryError, FUNCTIONS, RESTORED_USERS, io};
+use crate::atomic_file::replace_with_spare;
+
+impl Directory {
+    /// Verifies that the function libraries and the restored users are those of the last run. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError::FileLost`] for the first file that is missing, damaged or replaced.
+    pub fn verify_node_files(&self) -> Result<(), DirectoryError> {
+        let (recorded, found) = (self.node_files(), self.find_node_files()?);
+        let lost = |name| Err(DirectoryError::FileLost { path: self.path.join(name) });
+        if recorded.has_users && !found.has_users {
+            return lost(RESTORED_USERS);
+        }
+        let is_known = found.functions.iter().any(|it| recorded.functions.contains(it));
+        if is_known || recorded.functions.is_empty() { Ok(()) } else { lost(FUNCTIONS) }
+    }
+
+    /// Durably records those files as they are now. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`] if a file cannot be read, or the manifest cannot be replaced.
+    pub fn record_node_files(&self) -> Result<(), DirectoryError> {
+        self.write_node_files(self.find_node_files()?)
+    }
+
+    /// Durably replaces the file [`FUNCTIONS`], with up to three syncs of small files. The caller
+    /// excludes concurrent calls.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`]; the file then has either its old or its new version.
+    pub fn replace_functions(&self, bytes: &[u8]) -> Result<(), DirectoryError> {
+        let (mut files, digest) = (self.node_files(), Hex(xxh3_64(bytes)));
+        if !files.functions.is_empty() {
+            files.functions.push(digest);
+            self.write_node_files(files.clone())?;
+        }
+        let path = self.path.join(FUNCTIONS);
+        replace_with_spare(&path, bytes).map_err(io("write", &path))?;
+        self.write_node_files(NodeFiles { functions: vec![digest], ..files })
+    }
+
+    fn node_files(&self) -> NodeFiles {
+        self.node_files.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn write_node_files(&self, files: NodeFiles) -> Result<(), DirectoryError> {
+        self.update_manifest(|index| self.lineage(index).latest(), Some(files))
+    }
+
+    fn find_node_files(&self) -> Result<NodeFiles, DirectoryError> {
+        let [functions, users] = [FUNCTIONS, RESTORED_USERS].map(|name| self.path.join(name));
+        let functions = match std::fs::read(&functions) {
+            Ok(bytes) => vec![Hex(xxh3_64(&bytes))],
+            Err(reason) if reason.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(reason) => return Err(io("read", &functions)(reason)),
+        };
+        Ok(NodeFiles { functions, has_users: users.try_exists().map_err(io("stat", &users))? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::directory::DirectorySettings;
+
+    #[test]
+    fn lost_node_files_are_reported_until_recorded() {
+        let root = tempfile::tempdir().unwrap();
+        let settings =
+            DirectorySettings { shard_count: 1, segment_bytes: 1 << 20, token_secret: [1; 16] };
+        let open = || Directory::open_or_create(root.path(), &settings).unwrap();
+        let is_lost = || matches!(open().verify_node_files(), Err(DirectoryError::FileLost { .. }));
+        let [functions, users] = [FUNCTIONS, RESTORED_USERS].map(|name| root.path().join(name));
+        open().replace_functions(b"old").unwrap();
+        fs::write(&users, "restored").unwrap();
+        assert!(!is_lost());
+        open().record_node_files().unwrap();
+        open().replace_functions(b"new").unwrap();
+        fs::write(&users, "edited").unwrap();
+        assert!(!is_lost());
+        let faults: [&dyn Fn() -> _; 3] =
+            [&|| fs::write(&functions, "old"), &|| fs::remove_file(&functions), &|| {
+                fs::remove_file(&users)
+            }];
+        for fault in faults {
+            fault().unwrap();
+            assert!(is_lost());
+            open().record_node_files().unwrap();
+            assert!(!is_lost());
+        }
+    }
+
+    #[test]
+    fn interrupted_replacement_is_no_loss() {
+        let root = tempfile::tempdir().unwrap();
+        let settings =
+            DirectorySettings { shard_count: 1, segment_bytes: 1 << 20, token_secret: [1; 16] };
+        let open = || Directory::open_or_create(root.path(), &settings).unwrap();
+        open().replace_functions(b"old").unwrap();
+        fs::create_dir(root.path().join("functions.tmp")).unwrap();
+        assert!(open().replace_functions(b"new").is_err());
+        for version in ["old", "new"] {
+            fs::write(root.path().join(FUNCTIONS), version).unwrap();
+            open().verify_node_files().unwrap();
+        }
+    }
+}
