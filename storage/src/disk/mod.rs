@@ -11,6 +11,7 @@
 
 #[cfg(test)]
 mod contract;
+mod descriptors;
 mod direct;
 #[expect(unsafe_code, reason = "passes raw buffers and descriptors to the kernel")]
 mod port;
@@ -25,6 +26,7 @@ use std::io;
 use gridkv_cluster::Instant;
 use rkyv::util::AlignedVec;
 
+pub use self::descriptors::DescriptorUse;
 pub use self::direct::DirectDisk;
 #[cfg(feature = "file")]
 pub(crate) use self::direct::parse_file_name;
@@ -205,7 +207,7 @@ pub trait Disk {
         None
     }
 
-    /// Returns true if a file is missing, or was restored in the last few seconds.
+    /// Returns true if a file is missing or truncated, or was restored in the last few seconds.
     fn has_missing_files(&self) -> bool {
         false
     }

@@ -8,9 +8,9 @@ use std::process::Stdio;
 use gridkv_core::resp::Value;
 use gridkv_net::free_address;
 use gridkv_tests::client::{
-    Client, ReadEnd, bulk, encode, items, numbered_keys, ok, report_field, simple, text,
+    Client, ReadEnd, bulk, encode, error_text, items, numbered_keys, ok, report_field, simple, text,
 };
-use gridkv_tests::data::temp_path;
+use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::process::KillOnDrop;
 use gridkv_tests::server::{Finished, ServerProcess, command, http_get, path, run, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
@@ -297,6 +297,26 @@ fn open_file_limit_leaves_room_for_logs() {
     assert_eq!(values.split_whitespace().next(), Some("4096"));
 }
 
+#[test]
+#[ignore = "needs util-linux"]
+fn clients_and_logs_leave_each_other_descriptors() {
+    let (_root, data) = temp_path("data");
+    let mut command = std::process::Command::new("prlimit");
+    command.arg("--nofile=256:256").arg(path());
+    let options = ["--storage", "file", "--data", utf8(&data), "--cores", "1", "--segment", "1MiB"];
+    let (program, value) = (ServerProcess::spawn(command, &options), "v".repeat(200_000));
+    let (mut writer, mut keys) = (program.connect(), (0..2_000).map(|it| it.to_string()));
+    writer.call_ok(&["SET", "first", ""]);
+    let mut idle: Vec<_> = (0..300).map(|_| program.connect()).collect();
+    assert_eq!(error_text(&idle[299].reply()), "ERR max number of clients reached");
+    keys.by_ref().take(40).for_each(|key| writer.call_ok(&["SET", &key, &value]));
+    drop(idle);
+    wait_for("the clients have left", || program.metric("gridkv_clients") == 1);
+    let error = keys.map(|key| writer.call(&["SET", &key, &value])).find(|it| *it != ok());
+    assert!(error_text(&error.expect("the descriptors run out")).starts_with("DISKFULL"));
+    assert_eq!(program.connect().cmd("DEL first"), Value::Integer(1));
+}
+
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 #[ignore = "needs util-linux"]
@@ -316,11 +336,8 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     assert!(program.lines.iter().any(|line| line.contains(warning)), "{:#?}", program.lines);
     let mut clients: Vec<_> =
         (0..200).filter_map(|_| Client::try_connect(program.address).ok()).collect();
-    // Clients beyond the limit wait, and are served as soon as others leave.
-    clients.drain(..150);
-    for client in &mut clients {
-        assert_eq!(client.cmd("PING"), simple("PONG"));
-    }
+    assert_eq!(clients[0].cmd("PING"), simple("PONG"));
+    assert_eq!(error_text(&clients[199].reply()), "ERR max number of clients reached");
     drop(clients);
     assert_eq!(http_get(program.admin, "/healthz").0, 200);
     wait_for("all clients are gone", || program.metric("gridkv_clients") == 0);

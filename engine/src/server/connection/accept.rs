@@ -1,10 +1,11 @@
 //! Admits new client connections and assigns them to cores.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
+use gridkv_storage::disk::DescriptorUse;
 
 use super::return_path::SocketPath;
 use crate::config::{ClientAddress, ClientCertificates};
@@ -18,6 +19,9 @@ use crate::server::state::ServerState;
 const PROTECTED_MODE_ERROR: &[u8] =
     b"-DENIED this node has no password, so it serves only local clients; set a password \
     (--password, GRIDKV_PASSWORD) or use --protected-mode no\r\n";
+
+/// This many clients are admitted however few file descriptors are left, so that an operator can delete keys.
+const CLIENT_COUNT_MIN: usize = 8;
 
 /// An accepted connection on its way to the core that will serve it.
 pub(crate) struct ClientSocket {
@@ -51,7 +55,7 @@ impl Server {
             let _ = if is_tls { Ok(0) } else { rustix::io::write(&socket, text) };
         };
         state.base.counters.connections_received += 1;
-        let core = core_for_new_client(state, core_port.as_deref());
+        let core = core_for_new_client(state, socket.as_fd(), core_port.as_deref());
         let Some(core) = core.filter(|_| !self.is_stopping) else {
             state.base.counters.connections_rejected += 1;
             return reject(b"-ERR max number of clients reached\r\n");
@@ -128,12 +132,18 @@ pub(crate) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Opti
 /// picks the one with the fewest clients, within the core group if there is a `core_port`. At the
 /// client limit it picks the core with the most unauthenticated clients, which evicts one of them,
 /// or returns `None` if there are none.
-fn core_for_new_client(state: &ServerState, core_port: Option<&CorePort>) -> Option<usize> {
+fn core_for_new_client(
+    state: &ServerState,
+    socket: BorrowedFd<'_>,
+    core_port: Option<&CorePort>,
+) -> Option<usize> {
     let (ports, loads) = (&state.node.ports, &state.shared.loads);
     // A stopped core has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
     let total: usize = running.clone().map(|core| loads[core].client_count()).sum();
-    if total < state.settings.max_clients {
+    let lacks_descriptors =
+        total >= CLIENT_COUNT_MIN && DescriptorUse::Client.is_in_reserve(socket);
+    if total < state.settings.max_clients && !lacks_descriptors {
         // On a tie, prefer this core, which saves a message.
         let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
         let is_in_group = |core: &usize| core_port.is_none_or(|port| port.cores.contains(core));

@@ -14,14 +14,14 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::rc::Rc;
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::disk::port::Operation;
-use crate::disk::{BLOCK_BYTES, Buffer, FileId, SyncMethod, zeroed};
+use crate::disk::{BLOCK_BYTES, Buffer, DescriptorUse, FileId, SyncMethod, zeroed};
 
 /// Zeros are written in chunks of this size so that other writes can be interleaved. Each chunk is
 /// made durable; otherwise a sync of another file would have to wait for all the zeros still in the
@@ -118,7 +118,11 @@ impl Creation {
 
     pub(super) fn on_completed(&mut self, work: Operation, result: io::Result<()>) -> Progress {
         if let Operation::Open { opened: Some(opened), .. } = work {
+            let is_scarce = DescriptorUse::LogFile.is_in_reserve(opened.as_fd());
             self.fd = Some(Rc::new(opened));
+            if is_scarce {
+                return self.on_failure(Errno::MFILE.into());
+            }
             self.step = Step::Allocate;
             let fd = self.shared_fd();
             return Progress::Next(Operation::Allocate { fd, bytes: self.bytes });
