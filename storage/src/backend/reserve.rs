@@ -2,15 +2,19 @@
 //!
 //! Tombstones are garbage-collected only after all replicas have converged. If a full replica could
 //! not store the records that it is missing, the replicas would never converge and space would
-//! never be reclaimed.
+//! never be reclaimed. A full replica may lack any amount of data, so repairs must leave a share to the
+//! consumers that free space.
 
 /// The extent to which a record from another replica may exceed a store's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reserve {
-    /// Values are stored as long as all values together, excluding tombstones, use at most 1.25
+    /// Values are stored as long as all values together, excluding tombstones, use at most 1.2
     /// times the memory limit. Tombstones are always stored. On a full disk, records may use the
-    /// store's reserved space.
+    /// store's reserved space, except for the share of consumers.
     Repair,
+    /// Like [`Reserve::Repair`], for a record that a command at a slot's leader is waiting for. It may also
+    /// use the share of consumers, up to 1.25 times the memory limit.
+    Fetched,
     /// Like [`Reserve::Repair`], but without a memory limit. Used while a node that lost its data
     /// fetches it again.
     Recovery,
@@ -29,6 +33,11 @@ impl Reserve {
     /// Returns true if a repair may be stored although the limit has been reached. `live_bytes` is
     /// the memory used by all values including the new one, or `None` for a tombstone.
     pub(crate) fn admits(self, live_bytes: Option<u64>, max_bytes: u64) -> bool {
-        self != Self::Repair || live_bytes.is_none_or(|bytes| bytes <= Self::limit(max_bytes))
+        let limit = match self {
+            Self::Repair => max_bytes.saturating_add(max_bytes / 5),
+            Self::Fetched => Self::limit(max_bytes),
+            Self::Recovery | Self::Committed => return true,
+        };
+        live_bytes.is_none_or(|bytes| bytes <= limit)
     }
 }

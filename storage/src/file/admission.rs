@@ -64,10 +64,11 @@ impl<D: Disk> FileStorage<D> {
             });
         match reserve {
             // This tombstone frees nothing, and stays until it is collected.
-            None if is_dead && is_replica && old.is_none() => Priority::Repair,
+            None if is_dead && is_replica && old.is_none() => Priority::Consensus,
             _ if is_dead || shrinks => Priority::Deletion,
             Some(Reserve::Committed) => Priority::Deletion,
-            Some(_) => Priority::Repair,
+            Some(Reserve::Fetched) => Priority::Consensus,
+            Some(Reserve::Repair | Reserve::Recovery) => Priority::Repair,
             None => Priority::Client,
         }
     }
@@ -127,7 +128,7 @@ impl<D: Disk> FileStorage<D> {
         let frees_nothing =
             !has_value && replaced == 0 && !mutations.iter().any(|(_, it)| is_hidden(it.key));
         Ok(if frees_nothing && self.tombstones == Tombstones::Keep {
-            Priority::Repair
+            Priority::Consensus
         } else if !has_value || shrinks {
             Priority::Deletion
         } else {

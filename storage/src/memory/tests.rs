@@ -516,6 +516,21 @@ fn keys_differing_in_one_byte_are_distinct() {
 }
 
 #[test]
+fn repairs_leave_memory_for_consumers() {
+    let mut store = MemoryStorage::new(&options(Tombstones::Keep));
+    store.set_memory_limit(Some(8 << 20), Eviction::Refuse);
+    let value = [8; 20_000];
+    for key in (0..).map(key) {
+        let (token, missed) =
+            (contract::token_of(&key), Mutation::new(&key, Some(&value), version(1)));
+        if store.repair(token, &missed, START, Reserve::Repair).is_err() {
+            let job = Mutation { value: Some(&value[..1_000]), ..missed };
+            return store.admit_consumer(&[(token, job)], START).unwrap();
+        }
+    }
+}
+
+#[test]
 fn parts_count_together_towards_the_limit() {
     let mut store = MemoryStorage::new(&options(Tombstones::Keep));
     store.set_memory_limit(Some(2 << 20), Eviction::Refuse);

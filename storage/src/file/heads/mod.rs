@@ -146,7 +146,11 @@ impl<D: Disk> FileStorage<D> {
         if let Some(bytes) = claimed {
             self.with_space(Priority::Client, |log, _| log.claim(key, bytes))?;
         }
-        self.log_head(key, head, if is_reserved { Priority::Deletion } else { Priority::Repair })?;
+        self.log_head(
+            key,
+            head,
+            if is_reserved { Priority::Deletion } else { Priority::Consensus },
+        )?;
         self.on_head_logged(key, head.unwrap_or_default(), claimed);
         if key.part == 0 {
             self.drop_amendment(key.slot);

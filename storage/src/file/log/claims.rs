@@ -149,7 +149,7 @@ impl<D: Disk> Wal<D> {
         for (key, claim) in unmet.map(|(key, it)| (*key, *it)).collect::<Vec<_>>() {
             let Some(at) = self.smallest_free(claim.record_bytes) else { continue };
             let rest = self.writable_bytes() - capacity(self.file(self.free[at]));
-            if key.0 == Stage::Logged || rest >= self.reserved_bytes(Priority::Repair) {
+            if key.0 == Stage::Logged || rest >= self.reserved_bytes(Priority::Consensus) {
                 let file = Some(self.free.swap_remove(at));
                 self.oversized.claims.by_head.insert(key, Claim { file, ..claim });
                 self.update_totals();

@@ -149,10 +149,12 @@ pub(super) enum AppendError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Priority {
     Client,
+    /// A value from another replica, for which no request is waiting.
+    Repair,
     /// A write that adds data in order to work off a backlog.
     Consumer,
-    /// A value from another replica.
-    Repair,
+    /// What a slot needs in order to serve: a large head, a fetched value, or a tombstone that frees nothing.
+    Consensus,
     /// A write that adds no live data, or completes one that was admitted.
     Deletion,
     /// A deletion for which compaction can free nothing: the disk never had space for the reserve.
@@ -165,7 +167,7 @@ pub(super) enum Priority {
 impl Priority {
     /// Returns true for records that can increase the live data.
     const fn adds_data(self) -> bool {
-        matches!(self, Self::Client | Self::Consumer | Self::Repair)
+        matches!(self, Self::Client | Self::Repair | Self::Consumer | Self::Consensus)
     }
 }
 

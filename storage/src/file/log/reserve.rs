@@ -10,8 +10,9 @@
 //! | compaction | a little more than `F`, or than an oversized segment | The live records of any segment fit. |
 //! | deletions | `F`/8, and 1/64 of the segments | That many tombstones make some segment worth compacting. |
 //! | heads (replicas) | enough for every slot that has none | Even a rejected request may elect a leader. |
-//! | repairs (replicas) | 7/8 `F` | No tombstone is collected until the replicas have converged. |
+//! | consensus (replicas) | 7/8 `F` | A slot serves nothing without its large head, or the records that it fetches. |
 //! | consumers | `F`/8 | They record a job before they remove it. |
+//! | repairs (replicas) | 5/8 `F` | No tombstone is collected until the replicas have converged. |
 //!
 //! The first files of a store are small. Clients must leave compaction's share in files that can take the
 //! longest record.
@@ -106,8 +107,9 @@ impl<D: Disk> Wal<D> {
         let largest = file.max(self.totals.oversized_bytes);
         let compaction = largest + largest / 32 + 2 * BLOCK;
         let deletions = self.deletion_bytes();
-        let (all_heads, repairs) =
-            self.missing_head_count.map_or((0, 0), |count| (count * HEAD_BYTES, file - file / 8));
+        let (all_heads, consensus, repairs) = self
+            .missing_head_count
+            .map_or((0, 0, 0), |count| (count * HEAD_BYTES, file - file / 8, file / 8 * 5));
         // These limits keep a disk of a few megabytes usable.
         let (heads, heads_for_clients) =
             (all_heads.min(segment_bytes / 4), all_heads.min(segment_bytes));
@@ -117,10 +119,11 @@ impl<D: Disk> Wal<D> {
             Priority::Overdraft if segment_count > 1 => file / 8,
             Priority::Compaction | Priority::Overdraft => BLOCK,
             Priority::Deletion => unborrowed,
-            Priority::Repair => unborrowed + deletions + heads,
-            Priority::Consumer => unborrowed + deletions + heads + repairs,
+            Priority::Consensus => unborrowed + deletions + heads,
+            Priority::Consumer => unborrowed + deletions + heads + consensus,
+            Priority::Repair => unborrowed + deletions + heads + consensus + file / 8,
             Priority::Client => {
-                let others = deletions + heads_for_clients + repairs + file / 8;
+                let others = deletions + heads_for_clients + consensus + file / 8 + repairs;
                 compaction + others.max(self.totals.undersized_bytes)
             }
         }

@@ -116,7 +116,7 @@ fn full_disk_takes_deletions_and_recovers() {
     fx.assert_contents(&model);
 }
 
-/// Repairs may use about one file more than client writes, which can never use that file.
+/// Repairs may use over half a file more than client writes, which can never use that space.
 #[test]
 fn full_replica_has_space_for_repairs() {
     let disk = SimulatedDisk::new(2, capacity(8));
@@ -144,6 +144,22 @@ fn full_replica_has_space_for_repairs() {
     model.insert(b"new".to_vec(), b"value".to_vec());
     fx.commit();
     fx.crash(&disk).assert_contents(&model);
+}
+
+#[test]
+fn repairs_leave_space_for_consumers() {
+    let mut fx = Fixture::open_replica(SimulatedDisk::new(2, capacity(8)));
+    let key = fill_up(&mut fx, &mut BTreeMap::new());
+    let version = contract::version(1 << 20);
+    for key in (key..).map(u32::to_be_bytes) {
+        let (token, missed) =
+            (contract::token_of(&key), Mutation::new(&key, Some(&[8; 1_000]), version));
+        if retry(&mut fx, |fx| fx.store.repair(token, &missed, fx.now, Reserve::Repair)).is_err() {
+            retry(&mut fx, |fx| fx.store.admit_consumer(&[(token, missed)], fx.now)).unwrap();
+            retry(&mut fx, |fx| fx.store.repair(token, &missed, fx.now, Reserve::Fetched)).unwrap();
+            break;
+        }
+    }
 }
 
 /// A failed file creation is not retried once the file is no longer needed.

@@ -250,7 +250,7 @@ fn apply_on_full_disk(seed: u64, segment_bytes: u32, bytes_max: usize) -> usize 
                 let missed = Mutation { key: &key, value: Some(value), ..record };
                 let token = contract::token_of(&key);
                 let _ =
-                    retry(&mut fx, |fx| fx.store.repair(token, &missed, fx.now, Reserve::Repair));
+                    retry(&mut fx, |fx| fx.store.repair(token, &missed, fx.now, Reserve::Fetched));
             }
             if rng.u8(..3) == 0 {
                 fx.commit();

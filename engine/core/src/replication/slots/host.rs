@@ -131,7 +131,7 @@ impl slots::Store for SlotHost<'_> {
     }
 
     fn repair(&mut self, records: &[(Token, Mutation<'_>)], horizon: Version) -> Result {
-        self.store().merge_all(records.iter().copied(), horizon, Reserve::Repair)
+        self.store().merge_all(records.iter().copied(), horizon, Reserve::Fetched)
     }
 
     #[inline]
