@@ -139,7 +139,10 @@ impl Streams {
             let route = Route::find(links, core, *to);
             let send =
                 |message: &PeerMessage| route.into_iter().for_each(|it| it.send(links, message));
-            stream.queued_bytes = route.map_or(0, |it| it.queued_bytes);
+            // The queue of a third member is unknown.
+            stream.queued_bytes = route.map_or(0, |it| {
+                if it.relayed.is_some() { LINK_BYTES_MAX } else { it.queued_bytes }
+            });
             stream.flush(now.at, route.and_then(|it| it.connection), send)
         };
         self.outgoing.iter_mut().filter(|(_, it)| !it.is_idle()).map(flush).sum()

@@ -44,7 +44,7 @@ pub struct OutgoingStream {
     route: Option<u64>,
     /// The number of the last batch that was sent on any route.
     sent_through: u64,
-    /// The bytes that wait in the queue of the route.
+    /// The bytes that may wait in the queues of the route. The driver updates it before each flush.
     pub queued_bytes: usize,
 }
 
@@ -91,6 +91,7 @@ impl OutgoingStream {
                 let age_ms = now.saturating_since(*created_at).as_millis().try_into();
                 let position = Position { sequence: *sequence, ..self.last };
                 send(&PeerMessage::Numbered(position, age_ms.unwrap_or(u32::MAX), entries.clone()));
+                self.queued_bytes += entries.len();
             }
             (self.route, self.sent_through) = (route, self.last.sequence);
         }
@@ -172,15 +173,17 @@ mod tests {
 
     #[test]
     fn queued_batches_outlast_their_route() {
-        let (mut sender, mut count) = (OutgoingStream::new(7), 0);
+        let mut sender = OutgoingStream::new(7);
         for _ in 0..10 {
             sender.push(at(0), vec![0; 1 << 20]);
             sender.flush(at(0), Some(1), |_| {});
-            sender.queued_bytes += 1 << 20;
         }
-        sender.queued_bytes = 0;
-        [None, Some(2)].into_iter().for_each(|it| _ = sender.flush(at(1), it, |_| count += 1));
-        assert_eq!(count, 10);
+        for (route, expected_count) in [(None, 0), (Some(2), 10), (Some(3), 10)] {
+            let mut count = 0;
+            sender.queued_bytes = 0;
+            sender.flush(at(1), route, |_| count += 1);
+            assert_eq!(count, expected_count);
+        }
     }
 
     #[test]
