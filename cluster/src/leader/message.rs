@@ -491,8 +491,11 @@ pub enum Message<'a> {
         #[rkyv(with = Nested)]
         message: &'a [u8],
     },
-    /// Stands for an `Accept` or a `Piece` (D3). Needs [`VERSION_ABRIDGED`](crate::wire::VERSION_ABRIDGED).
+    /// Stands for an `Accept`, a `Piece` or a `Done` (D3, D4). Needs [`VERSION_ABRIDGED`](crate::wire::VERSION_ABRIDGED).
     Abridged(#[rkyv(with = Nested)] Abridgment<'a>),
+    /// The receiver has missed writes, of any slots, that catch-up can no longer deliver. There is no
+    /// response. Needs [`VERSION_MISSED`](crate::wire::VERSION_MISSED).
+    Missed,
 }
 
 /// A message in an envelope.

@@ -85,6 +85,8 @@
 //!   If a base is gone nonetheless, the head counts as damaged.
 //! - **D3.** The first copy of a long batch or part for an origin [omits](Abridgment) the long
 //!   arguments of that origin's group. If the origin no longer has that group, it gets the whole message.
+//! - **D4.** It also omits the long results of the receipts that it keeps, and a reply omits those of the
+//!   receipt that its origin has just been sent. A receiver that lacks them asks again (D1, F3).
 //!
 //! # Shared batches
 //!
@@ -131,7 +133,7 @@ pub mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use self::abridgment::{Abridgment, Gap};
+pub use self::abridgment::{Abridgment, Gap, GapSource};
 pub use self::changes::{Changes, StoredHead};
 pub use self::cohort::{Attachment, Base, FirstTerm, Instance, SlotList};
 pub use self::head::Head;

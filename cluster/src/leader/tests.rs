@@ -161,9 +161,13 @@ fn large_and_shared_messages() -> Vec<Message<'static>> {
             group: 8,
             checksum: 9,
             is_request: true,
-            gaps: list([Gap { distance: 1, command: 0, argument: 2 }]),
+            gaps: list([
+                Gap { distance: 1, source: GapSource::Argument { command: 0, argument: 2 } },
+                Gap { distance: 0, source: GapSource::Receipt(3) },
+            ]),
             rest: b"end",
         }),
+        Message::Missed,
     ]
 }
 

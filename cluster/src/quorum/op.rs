@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use super::account::Charge;
 use super::thresholds::JointQuorum;
+use super::view::View;
 use crate::model::mutation::{Archive, Draft};
 use crate::model::time::Instant;
 use crate::model::token::Token;
@@ -173,6 +174,8 @@ pub(super) enum Status {
     Unsent,
     /// The request must be retried later, because the replica's topology differs or is changing.
     RetryPending(Reason),
+    /// The request is held back, because the replica's link is saturated and the others suffice for now.
+    Withheld,
     /// The request was sent, and its reply is outstanding.
     Sent,
     /// The replica counts towards the quorum.
@@ -199,7 +202,12 @@ impl Status {
 
     /// Returns true if the replica has acknowledged the request or still may.
     pub(super) const fn may_ack(self) -> bool {
-        matches!(self, Self::Acked | Self::Sent | Self::RetryPending(_))
+        matches!(self, Self::Acked) || self.is_pending()
+    }
+
+    /// Returns true if a reply or a retry is outstanding.
+    pub(super) const fn is_pending(self) -> bool {
+        matches!(self, Self::Sent | Self::RetryPending(_) | Self::Withheld)
     }
 
     /// Returns true if the replica would accept a higher version.
@@ -371,11 +379,20 @@ impl Targets {
 
     /// Returns the replicas whose reply or retry is outstanding.
     pub(super) fn pending(&self) -> impl Iterator<Item = NodeId> {
-        let pending = self
-            .nodes
-            .iter()
-            .filter(|(_, it)| matches!(it, Status::Sent | Status::RetryPending(_)));
-        pending.map(|(node, _)| *node)
+        self.nodes.iter().filter(|(_, it)| it.is_pending()).map(|(node, _)| *node)
+    }
+
+    /// Returns true if the request is about to have its quorum without these `peers`.
+    #[cold]
+    pub(super) fn can_spare(&self, quorum: JointQuorum, view: &View, peers: &[NodeId]) -> bool {
+        let others = self.select(|node, status| {
+            !peers.contains(&node)
+                && view.is_responsive(node)
+                && matches!(status, Status::Unsent | Status::Sent | Status::Acked)
+        });
+        // A request that outlasts its quorum waits for one of those peers, which leads its slot.
+        others.has_quorum(quorum, |it| it == Status::Acked)
+            && !self.has_quorum(quorum, |it| it == Status::Acked)
     }
 
     pub(super) fn ack_count(&self) -> usize {
@@ -395,7 +412,7 @@ impl Targets {
     }
 
     pub(super) fn needs_retry(&self) -> bool {
-        self.count(|it| matches!(it, Status::RetryPending(_))) > 0
+        self.count(|it| matches!(it, Status::RetryPending(_) | Status::Withheld)) > 0
     }
 
     /// Returns true if no reply or retry is outstanding.

@@ -18,14 +18,18 @@ pub struct Round {
 }
 
 impl Round {
-    /// Returns the reachable replicas to which the request must be sent, and marks it as sent.
-    pub fn take_unsent(&mut self, view: &View) -> SmallVec<[NodeId; 5]> {
+    /// Returns the reachable replicas to which the request must be sent, and marks it as sent. The
+    /// `saturated` ones are left out as long as the others suffice.
+    pub fn take_unsent(&mut self, view: &View, saturated: &[NodeId]) -> SmallVec<[NodeId; 5]> {
+        let can_spare =
+            !saturated.is_empty() && self.targets.can_spare(self.quorum, view, saturated);
         let mut unsent = SmallVec::new();
         for (node, status) in &mut self.targets.nodes {
             match *status {
                 Status::Acked | Status::Refused(_) => {}
                 _ if !view.reachable.contains(node) => *status = Status::Unsent,
                 Status::Sent => {}
+                _ if can_spare && saturated.contains(node) => *status = Status::Withheld,
                 _ => {
                     *status = Status::Sent;
                     unsent.push(*node);

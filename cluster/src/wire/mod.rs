@@ -66,6 +66,9 @@ pub const VERSION_RELAY: u16 = 27;
 /// The first version in which a leader may omit the values that a replica has sent itself.
 pub const VERSION_ABRIDGED: u16 = 27;
 
+/// The first version in which a member tells a slow peer that it has missed writes.
+pub const VERSION_MISSED: u16 = 27;
+
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;

@@ -153,7 +153,7 @@ pub(crate) async fn clear_cluster(
             result => break result?,
         }
     };
-    let deadline = std::time::Instant::now() + CALL_TIMEOUT;
+    let committed_at = std::time::Instant::now();
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     let mut cleared = BTreeSet::new();
     loop {
@@ -166,13 +166,13 @@ pub(crate) async fn clear_cluster(
             true
         };
         gather(handle, remaining, &call, on_reply).await?;
-        let is_late = std::time::Instant::now() > deadline;
+        let is_late = committed_at.elapsed() > CALL_TIMEOUT;
         let is_excused =
             |node: &NodeId| cleared.len() >= needed && (is_late || state.suspected.contains(node));
         if state.alive.difference(&cleared).all(is_excused) {
             return Ok(());
         }
-        if is_late {
+        if is_late && !await_retry(handle, committed_at).await {
             return Err(Error::Unknown {
                 why: OpError::TimedOut { answered: cleared.len(), needed },
             });

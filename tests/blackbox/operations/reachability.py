@@ -1,6 +1,7 @@
 """A broken link, slow links, and a member that returns far behind. Usage: reachability.py GRIDKV"""
 
 import itertools
+import subprocess
 import sys
 import threading
 import time
@@ -143,6 +144,26 @@ def scan_outlasts_slow_links(cluster):
     cluster.limit_bandwidth(10_000)
 
 
+def slow_member_has_no_backlog(cluster):
+    """Only the link to one member is slow. It is needed as soon as another one fails, and later has all writes."""
+    a, b, c = cluster.nodes
+    keys, value = [f"ahead:{number}" for number in range(400)], "v" * 100_000
+    shaping = "tc qdisc {} dev port3 root tbf rate 20mbit burst 64kb latency 50ms"
+    subprocess.run(shaping.format("add").split(), check=True)
+    for key in keys:
+        a.client.must("SET", key, value)
+    b.kill()
+    before = cluster.sent_bytes()
+    a.client.must("INCR", "after the failure")
+    megabytes = (cluster.sent_bytes() - before) / 1e6
+    print(f"a request has waited for {megabytes:.1f} MB on the slow link")
+    expect(megabytes < 15, "a request has waited behind the backlog")
+    lengths = lambda: set(c.client.pipeline(at("one", "STRLEN", key) for key in keys))
+    until(lambda: lengths() == {len(value)}, "the slow member to have all writes")
+    subprocess.run(shaping.format("del").split(), check=True)
+    cluster.revive()
+
+
 def main():
     with Cluster(sys.argv[1], 3, "file") as cluster:
         cluster.start(hosts=cluster.create_hosts(), **UNTUNED | dict(cores=2, pinned="false", sync_log="1MiB"))
@@ -151,6 +172,7 @@ def main():
         publisher_waits_for_slow_links(cluster)
         scan_outlasts_slow_links(cluster)
         pops_outlast_an_interrupted_burst(cluster)
+        slow_member_has_no_backlog(cluster)
         restart_waits_for_catch_up(cluster)
         member_reports_what_it_missed(cluster)
 

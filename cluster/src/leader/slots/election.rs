@@ -73,6 +73,7 @@ impl<H: Host> SlotDriver<'_, H> {
             commands: packed,
             long_command: None,
             sent_part_count: 0,
+            is_receipt_sent: false,
             command_count,
             slots: slots.0.to_vec(),
             attempt: Default::default(),

@@ -53,6 +53,7 @@ impl<H: Host> SlotDriver<'_, H> {
         for index in 0..self.work.groups.len() {
             let group = &mut self.work.groups[index];
             (group.run_count, group.has_receipt) = (0, group.needs_receipt);
+            group.is_receipt_sent = false;
             group.results.clear();
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);

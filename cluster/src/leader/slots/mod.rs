@@ -25,6 +25,7 @@
 //!
 //! Every step that can wait for the disk or for parts is restartable. Meanwhile, the slot's messages queue up.
 
+mod abridge;
 mod acceptor;
 mod election;
 mod events;

@@ -309,6 +309,7 @@ impl<H: Host> SlotDriver<'_, H> {
         repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
         if origin.requests.len() < queued_count {
             (origin.progress_at, origin.stalled_since) = (self.now.at, None);
+            origin.completed_at = self.now.at;
         }
         match origin.error {
             // The batch that a majority had no space for is now known not to have committed.

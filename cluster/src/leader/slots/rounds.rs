@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use super::outbox::Address;
 use super::state::{InFlight, PendingGroup, Phase};
-use super::{Attempt, Current, Host, SlotDriver};
-use crate::leader::abridgment::ABRIDGED_BYTES_MIN;
+use super::{Attempt, Current, Host, SlotDriver, abridge};
 use crate::leader::{
     Ballot, Changes, Decline, HeadState, LeaderBatch, Message, Records, SlotList, Witnesses,
 };
@@ -94,7 +93,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let (Some(round), Some(leader)) = (&mut self.work.round, &self.state.leader) else {
             return;
         };
-        let unsent = round.votes.take_unsent(self.view);
+        let saturated = self.node.coordinator.saturated_peers(self.now.at, round.started.at);
+        let is_batch = leader.is_serving && matches!(round.phase, Phase::Accept(_));
+        let unsent = round.votes.take_unsent(self.view, if is_batch { saturated } else { &[] });
         let (term, head, keys) = (leader.term, &self.state.head, List::new(&self.work.keys));
         let mut witnesses =
             Witnesses { has_values: true, records: List::new(&self.work.witnesses) };
@@ -142,19 +143,18 @@ impl<H: Host> SlotDriver<'_, H> {
             }
         };
         let id = round.votes.id;
-        let is_long = changes.is_some_and(|it| it.records.bytes().len() >= ABRIDGED_BYTES_MIN);
+        let is_abridged = changes.is_some() && abridge::is_worthwhile(&request, self.view);
+        let has_previous_batch = leader.is_serving && self.now.at >= leader.sends_deltas_from;
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
-            let group = is_long.then(|| self.group_to_abridge(node)).flatten();
             let mut send =
-                |request: &Message<'_>| self.slots.outbox.push(to, instance, id, request);
-            let Some(group) = group.map(|index| &mut self.work.groups[index]) else {
+                |message: &Message<'_>| self.slots.outbox.push(to, instance, id, message);
+            if is_abridged {
+                let mut groups = self.work.groups.iter_mut().take(self.work.executed_count);
+                let group = groups.find(|it| it.sender.node == node).map(|it| (it, instance, to));
+                abridge::batch(&request, group, has_previous_batch).finish(send);
+            } else {
                 send(&request);
-                continue;
-            };
-            if group.abridge(&request, send) {
-                // The origin drops its values with the reply, which must therefore follow the batch.
-                group.sender.reply_to = to;
             }
         }
     }
@@ -449,6 +449,7 @@ impl<H: Host> SlotDriver<'_, H> {
                     self.await_fetch(&group, id, attempt);
                     self.respond(&group, &done);
                 }
+                (None, _) if group.is_receipt_sent => self.respond_by_receipt(&group, &done),
                 (None, _) => self.respond(&group, &done),
             }
             self.slots.recycle(group.commands);

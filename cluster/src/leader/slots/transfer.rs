@@ -14,11 +14,10 @@ use super::origin::NANOS_PER_BYTE;
 use super::outbox::{Address, Sender};
 use super::state::{Answers, PARKED_COUNT_MAX, PendingGroup, Phase};
 use super::{Host, Request, SlotDriver, Slots};
-use crate::leader::abridgment::{ABRIDGED_BYTES_MIN, abridge};
-use crate::leader::{Abridgment, Argument, Command, Message, Parts};
+use crate::leader::abridgment::Abridger;
+use crate::leader::{Argument, Command, Message, Parts};
 use crate::model::archive::{List, Packed, packed_bytes, start_packing};
 use crate::quorum::OpId;
-use crate::wire::VERSION_ABRIDGED;
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
 
@@ -129,63 +128,7 @@ enum Source {
     Staged { count: u32 },
 }
 
-impl<R: Request> PendingGroup<R> {
-    fn packed_commands(&self) -> &[u8] {
-        self.long_command.as_deref().unwrap_or(&self.commands)
-    }
-
-    /// Passes a message for the origin to `send`, without the values of this group (D3). Returns false
-    /// if it has none of them.
-    #[cold]
-    pub(super) fn abridge(&self, message: &Message<'_>, send: impl FnOnce(&Message<'_>)) -> bool {
-        let Some((gaps, rest, checksum)) = abridge(message, self.packed_commands(), self.run_count)
-        else {
-            send(message);
-            return false;
-        };
-        let (is_request, gaps) = (message.term().is_some(), List::new(&gaps));
-        send(&Message::Abridged(Abridgment {
-            group: self.id,
-            checksum,
-            is_request,
-            gaps,
-            rest: &rest,
-        }));
-        true
-    }
-}
-
 impl<H: Host> SlotDriver<'_, H> {
-    /// Returns the index of the group that `node` has in the current batch, if D3 applies to it.
-    #[inline]
-    pub(super) fn group_to_abridge(&self, node: NodeId) -> Option<usize> {
-        self.work.groups.iter().take(self.work.executed_count).position(|it| {
-            it.sender.node == node
-                && it.packed_commands().len() >= ABRIDGED_BYTES_MIN
-                && self.view.topology.version >= VERSION_ABRIDGED
-        })
-    }
-
-    /// Restores a message from the arguments of this core's group, and handles it (D3).
-    #[cold]
-    pub(super) fn on_abridged(&mut self, sender: Sender, id: u64, abridgment: Abridgment<'_>) {
-        let origin = &self.work.origin;
-        let group = origin.group.filter(|it| it.id == abridgment.group);
-        let whole = abridgment.expand(|gap| {
-            group.filter(|it| gap.command < it.count)?;
-            origin.requests.get(gap.command)?.argument(gap.argument)
-        });
-        match whole.as_deref().and_then(|mut it| Message::unpack(&mut it)) {
-            Some(message @ (Message::Accept { .. } | Message::Piece { .. })) => {
-                probe!(true, "an origin restores its own values");
-                self.receive(sender, id, &message);
-            }
-            _ if abridgment.is_request => self.send(sender.reply_to, id, &Message::ValuesMissing),
-            // The part is pulled again, as if it was lost.
-            _ => {}
-        }
-    }
-
     /// Offers the first request as the group `id`, if it is long. Returns true if it is.
     pub(super) fn offer_command(&mut self, to: NodeId, id: u64) -> bool {
         let piece_bytes = self.host.piece_bytes();
@@ -369,7 +312,9 @@ impl<H: Host> SlotDriver<'_, H> {
                         && group.packed_commands().len() <= len * SEARCH_FACTOR_MAX =>
                 {
                     group.sent_part_count = index + 1;
-                    group.abridge(&piece, send);
+                    let mut abridger = Abridger::new(&piece);
+                    abridger.omit_arguments(group.id, group.packed_commands(), group.run_count);
+                    abridger.finish(send);
                 }
                 _ => send(&piece),
             }

@@ -195,14 +195,33 @@ impl Coordinator {
                 && !self.skew.has_replied_within(**node, now.at, QUERY_INTERVAL)
         };
         let to: SmallVec<_> = view.reachable.iter().filter(is_due).copied().collect();
-        if to.is_empty() {
-            return;
+        if !to.is_empty() {
+            self.send_clock_query(now, to);
         }
+    }
+
+    /// Has the round trip to a new peer measured at once. Behind a burst, it would inflate the windows.
+    pub(super) fn expedite_clock_query(&mut self, node: NodeId) {
+        if !self.skew.has_replied(node) {
+            self.clock_check.queried_at = None;
+        }
+    }
+
+    /// Handles the reply to the clock request `id`.
+    pub(super) fn on_clock_reply(&mut self, now: Now, from: NodeId, id: OpId) {
+        self.on_mark(now.at, from, id);
+        if self.skew.needs_sample(from) {
+            self.send_clock_query(now, smallvec::smallvec![from]);
+        }
+    }
+
+    fn send_clock_query(&mut self, now: Now, to: SmallVec<[NodeId; 5]>) {
+        let Some(epoch) = self.member_view().map(View::epoch) else { return };
         // The request ID identifies the send time.
         let id = self.ops.allocate();
         self.skew.record_send(id, now.at);
         let kind = PeerRequestKind::Clock;
-        let request = PeerRequest { id: request_id(id, 0), epoch: view.epoch(), kind };
+        let request = PeerRequest { id: request_id(id, 0), epoch, kind };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
         self.outputs.push_back(CoordinatorOutput::Send {
             to,

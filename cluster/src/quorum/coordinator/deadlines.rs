@@ -4,7 +4,7 @@
 //! in these cases, which are checked again at that interval:
 //!
 //! - it is *patient*: a majority would suffice, its client is still there, and the quorum timeout
-//!   has not passed;
+//!   has not passed since a slow link last carried it;
 //! - a slow link with one of its replicas is moving;
 //! - it waits in the queue of a leader, or behind a write that does.
 //!
@@ -109,7 +109,17 @@ impl Coordinator {
         }
     }
 
+    /// Restarts the quorum timeout of an operation that a slow link has been carrying. An interruption may follow.
+    fn renew_patience(&mut self, id: OpId) {
+        let Some(op) = self.ops.get_mut(id) else { return };
+        let moved_at = op.peers().filter_map(|node| self.flow.moved_at(node, id)).max();
+        if let Some((meta, at)) = op.meta_mut().filter(|it| it.is_patient).zip(moved_at) {
+            meta.started_at = meta.started_at.max(at);
+        }
+    }
+
     fn on_deadline(&mut self, now: Now, id: OpId) {
+        self.renew_patience(id);
         let granted = self.ops.get(id).map(OpState::deadline).filter(|at| *at > now.at);
         let deadline = self.extended_deadline(now.at, id).or(granted);
         let (Some(deadline), Some(op)) = (deadline, self.ops.get_mut(id)) else {

@@ -13,16 +13,23 @@
 //! silence: it sees a [stream](SlowStream) that keeps delivering parts of frames, and tells the sender.
 //! Both ends then restart their timeouts for that peer.
 //!
+//! # One slow peer
+//!
+//! The link to a peer is *saturated* if it has a second of backlog that another peer has already received.
+//! Writes and batches that have a quorum without that peer are then not sent to it, and catch-up delivers
+//! them at its pace. Otherwise every request would wait behind that backlog when the faster peer fails.
+//!
 //! # Invariants
 //!
-//! - A slow link extends the timeout of a request for at most twice [`TRANSIT_MAX`], so a request that is
-//!   stuck for another reason still ends.
+//! - A slow link extends the timeout of a request for at most twice [`TRANSIT_MAX`] and the quorum timeout, so
+//!   a request that is stuck for another reason still ends.
 //! - One slow or silent peer does not close the window, because a quorum does not need it. Once it
 //!   [lags](Coordinator::is_lagging), it is not asked to lead, so no request waits behind its backlog.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use super::leaders::LEADER_TIMEOUT;
 use super::{Coordinator, request_id};
 use crate::quorum::OpId;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
@@ -30,8 +37,10 @@ use crate::{Instant, NodeId, probe};
 
 /// The interval of acknowledgements, in bytes.
 const MARK_BYTES: usize = 256 << 10;
-/// The size of a window, and the addition per millisecond of a round trip.
-const WINDOW_BYTES: usize = 2 << 20;
+/// The size of all windows of a node for one peer, the limit for each, and its addition per millisecond of
+/// a round trip.
+const NODE_WINDOW_BYTES: usize = 4 << 20;
+const WINDOW_BYTES_MAX: usize = 2 << 20;
 const WINDOW_BYTES_PER_MILLISECOND: usize = 256 << 10;
 /// Links are congested if their full windows delay a mark by this much. Windows then shrink by the factor.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
@@ -76,6 +85,15 @@ struct Window {
     /// When the oldest mark became the oldest.
     advanced_at: Instant,
     acknowledged: OpId,
+    /// The time that each of the last two acknowledgements has taken.
+    intervals: [Duration; 2],
+}
+
+impl Window {
+    /// Estimates the time until all marks are acknowledged. A single pause does not count.
+    fn drain_time(&self) -> Duration {
+        self.intervals[0].min(self.intervals[1]) * self.marks.len() as u32
+    }
 }
 
 /// The state of a core's links.
@@ -90,9 +108,26 @@ pub(super) struct Flow {
     /// Set while the windows are full. They count until then, unless their peers are heard from.
     pub(super) full_until: Option<Instant>,
     congested_until: Instant,
+    saturated: Vec<NodeId>,
 }
 
 impl Flow {
+    /// See [`Coordinator::saturated_peers`].
+    #[inline]
+    pub(super) fn saturated_peers(&self, now: Instant, started_at: Instant) -> &[NodeId] {
+        if self.saturated.is_empty() || now >= started_at + LEADER_TIMEOUT {
+            &[]
+        } else {
+            &self.saturated
+        }
+    }
+
+    /// Returns until when the confirmation of `id` may still be on a slow link with `node`. One of several
+    /// connections can stall for seconds while the others take the bandwidth.
+    pub(super) fn in_transit_until(&self, node: NodeId, id: OpId) -> Option<Instant> {
+        self.moved_at(node, id).map(|at| at + SILENCE_MAX)
+    }
+
     /// Returns when a slow link with `node` last moved, if that concerns the operation `id`.
     pub(super) fn moved_at(&self, node: NodeId, id: OpId) -> Option<Instant> {
         self.moved_at.get(&node).copied().filter(|_| id.0 > self.periods[0])
@@ -133,6 +168,7 @@ impl Coordinator {
         for (_, window) in self.flow.windows.range_mut((from, 0)..=(from, u16::MAX)) {
             if let Ok(at) = window.marks.binary_search_by_key(&id, |it| it.0) {
                 window.marked_bytes -= window.marks.drain(..=at).map(|it| it.1).sum::<usize>();
+                window.intervals = [window.intervals[1], now.saturating_since(window.advanced_at)];
                 (window.advanced_at, window.acknowledged) = (now, id);
             }
         }
@@ -160,8 +196,9 @@ impl Coordinator {
     }
 
     pub(super) fn check_windows(&mut self, now: Instant) {
+        self.find_saturated_peers(now);
         let round_trip = self.skew.base_round_trip();
-        let bytes_max = (WINDOW_BYTES
+        let bytes_max = (self.base_window_bytes()
             + WINDOW_BYTES_PER_MILLISECOND * round_trip.as_millis() as usize)
             / if self.is_congested(now) { CONGESTION_FACTOR } else { 1 };
         let is_slow = self.has_slow_link(now);
@@ -192,6 +229,14 @@ impl Coordinator {
         }
     }
 
+    /// Returns the size of a window without congestion or a long round trip. It is smaller on a node with
+    /// many shards, whose links share the same bandwidth.
+    pub fn base_window_bytes(&self) -> usize {
+        let member = self.view.as_ref().and_then(|view| view.topology.by_node(view.local?));
+        let shard_count = member.map_or(1, |it| usize::from(it.shard_count));
+        (NODE_WINDOW_BYTES / shard_count.max(1)).clamp(2 * MARK_BYTES, WINDOW_BYTES_MAX)
+    }
+
     /// Returns true if the links have lately needed long to drain their windows.
     #[inline]
     pub fn is_congested(&self, now: Instant) -> bool {
@@ -204,21 +249,41 @@ impl Coordinator {
         self.flow.full_until.is_some()
     }
 
-    /// Returns true if requests for `node` have waited on its link for over a second, behind megabytes that
+    /// Returns the peers whose links are saturated. A write or batch that `started_at` that time is withheld
+    /// from them only briefly, in case another replica has failed unnoticed.
+    #[inline]
+    pub fn saturated_peers(&self, now: Instant, started_at: Instant) -> &[NodeId] {
+        self.flow.saturated_peers(now, started_at)
+    }
+
+    fn find_saturated_peers(&mut self, now: Instant) {
+        let windows = self.flow.windows.iter().filter(|&(&(node, _), window)| {
+            window.drain_time() > MEMORY
+                && self.is_link_slow(now, node)
+                && self.is_overtaken(now, node, window)
+        });
+        self.flow.saturated = windows.map(|((node, _), _)| *node).collect();
+        self.flow.saturated.dedup();
+        probe!(!self.flow.saturated.is_empty(), "a link is saturated");
+    }
+
+    /// Returns true if requests for `node` wait on its link for over a second, behind megabytes that
     /// another responsive peer has already received. Takes quadratic time in the number of links.
     pub fn is_lagging(&self, now: Instant, node: NodeId) -> bool {
-        let (windows, Some(view)) = (&self.flow.windows, &self.view) else { return false };
-        let is_overtaken = |window: &Window| {
-            windows.iter().any(|(&(peer, _), other)| {
-                let mark =
-                    window.marks.get(LAG_MARK_COUNTS[usize::from(self.is_link_slow(now, peer))]);
-                peer != node
-                    && view.is_responsive(peer)
-                    && mark.is_some_and(|it| it.0 < other.acknowledged)
+        self.flow.saturated.contains(&node)
+            || self.flow.windows.range((node, 0)..=(node, u16::MAX)).any(|(_, window)| {
+                window.marks.front().is_some_and(|it| now > it.2 + MEMORY)
+                    && self.is_overtaken(now, node, window)
             })
-        };
-        windows.range((node, 0)..=(node, u16::MAX)).any(|(_, window)| {
-            window.marks.front().is_some_and(|it| now > it.2 + MEMORY) && is_overtaken(window)
+    }
+
+    /// Returns true if another responsive peer has received megabytes that still wait in this `window` of `node`.
+    fn is_overtaken(&self, now: Instant, node: NodeId, window: &Window) -> bool {
+        self.flow.windows.iter().any(|(&(peer, _), other)| {
+            let mark = window.marks.get(LAG_MARK_COUNTS[usize::from(self.is_link_slow(now, peer))]);
+            peer != node
+                && self.view.as_ref().is_some_and(|it| it.is_responsive(peer))
+                && mark.is_some_and(|it| it.0 < other.acknowledged)
         })
     }
 

@@ -15,7 +15,7 @@ use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::RequestId;
 
 /// How long a leader may be silent, in addition to the expected round trips, before it is replaced.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The allowance for overload is this many times the delay of replies, and fits as often into the quorum timeout.
 const OVERLOAD_FACTOR: u32 = 4;
 
@@ -147,7 +147,7 @@ impl Coordinator {
             return;
         };
         match write.presumed_leader() {
-            Some((node, Status::Sent | Status::RetryPending(_))) if view.is_responsive(node) => {
+            Some((node, status)) if status.is_pending() && view.is_responsive(node) => {
                 if !std::mem::replace(&mut write.has_leader_timer, true) {
                     self.leader_timers.push_back((now.at + self.leader_timeout(node, 1), id));
                 }

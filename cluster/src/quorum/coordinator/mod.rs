@@ -388,8 +388,13 @@ impl Coordinator {
     /// Sends an operation to the reachable replicas that have not received it yet or need a retry.
     fn send(&mut self, now: Now, id: OpId) {
         let Some(view) = &self.view else { return };
+        let mut withheld: &[NodeId] = &[];
         let (mutation, targets, token, attempt, kind) = match self.ops.get_mut(id) {
             Some(OpState::Write(it)) => {
+                let saturated = self.flow.saturated_peers(now.at, it.meta.started_at);
+                if !saturated.is_empty() && it.targets.can_spare(it.quorum, view, saturated) {
+                    withheld = saturated;
+                }
                 (it.stamped(), &mut it.targets, it.meta.token, it.attempt, PeerRequestKind::Write)
             }
             Some(OpState::Read(it)) => {
@@ -406,8 +411,14 @@ impl Coordinator {
         };
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
-            let is_due = matches!(status, Status::Unsent | Status::RetryPending(_));
-            if is_due && view.reachable.contains(node) {
+            let is_due =
+                matches!(status, Status::Unsent | Status::RetryPending(_) | Status::Withheld);
+            if !is_due || !view.reachable.contains(node) {
+                continue;
+            }
+            if withheld.contains(node) {
+                *status = Status::Withheld;
+            } else {
                 *status = Status::Sent;
                 to.push(*node);
             }
@@ -460,7 +471,9 @@ impl Coordinator {
                     self.complete_hint(now, id, is_confirmed);
                 }
                 Some(_) => {}
-                None if matches!(reply.kind, ReplyKind::Clock) => self.on_mark(now.at, from, id),
+                None if matches!(reply.kind, ReplyKind::Clock) => {
+                    self.on_clock_reply(now, from, id)
+                }
                 None => self.on_late_read_reply(id, from, reply, mutation),
             }
         }
@@ -484,9 +497,8 @@ impl Coordinator {
         if self.flow.full_until.is_some() {
             self.check_windows(now.at);
         }
-        let (flow, timeout) = (&self.flow, self.config.request_timeout);
         self.unconfirmed
-            .extend(|peer, id| Some(flow.moved_at(peer, split_request_id(id).0)? + timeout));
+            .extend(|peer, id| self.flow.in_transit_until(peer, split_request_id(id).0));
         while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
             self.catch_up.record_miss(peer, sequence);
         }

@@ -43,6 +43,8 @@ const SEND_TIME_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of recorded send times. A reply to a request older than all of them gives no
 /// upper bound.
 const SEND_TIMES_MAX: usize = 2_048;
+/// A long round trip is measured this many times at first.
+const SAMPLE_COUNT_MIN: u8 = 4;
 /// A peer whose round trips take longer than this, and longer than most others, counts as faulty.
 const OUTLIER_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// A peer that answers none of its requests for this long was cut off or paused, not overloaded.
@@ -68,6 +70,8 @@ struct PeerClock {
     round_trip: Duration,
     /// The least time that any reply took.
     shortest_round_trip: Option<Duration>,
+    /// The number of replies so far. It saturates.
+    sample_count: u8,
     /// True if a read has stopped waiting for the peer since that reply.
     is_overdue: bool,
     /// The end of the last interruption. The delay of earlier requests says nothing about load.
@@ -156,6 +160,7 @@ impl ClockSkew {
         peer.round_trip = now.saturating_since(sent_at);
         let shortest = peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX));
         peer.shortest_round_trip = Some(shortest);
+        peer.sample_count = peer.sample_count.saturating_add(1);
         let delay = peer.round_trip.saturating_sub(shortest);
         if sent_at >= peer.resumed_at {
             self.congestion.record(now, from, delay, self.peers.len());
@@ -175,6 +180,13 @@ impl ClockSkew {
     /// Returns the shortest round trip to the most distant peer.
     pub(super) fn base_round_trip(&self) -> Duration {
         self.peers.values().filter_map(|it| it.shortest_round_trip).max().unwrap_or_default()
+    }
+
+    /// Returns true if the shortest round trip to `node` is long, and may only be that of a new connection.
+    pub(super) fn needs_sample(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|it| {
+            it.sample_count < SAMPLE_COUNT_MIN && it.shortest_round_trip > Some(SEND_TIME_INTERVAL)
+        })
     }
 
     /// Returns the time to allow for a round trip to `node`, which is at least the median of all peers.

@@ -146,6 +146,7 @@ impl Coordinator {
     /// Sends the in-flight operations to a node that has become reachable, because the other
     /// replicas may not reply.
     fn on_reachable(&mut self, now: Now, node: NodeId) {
+        self.expedite_clock_query(node);
         let is_unsent = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
             let op = self.ops.get(id).and_then(OpState::quorum_op);

@@ -68,6 +68,19 @@ fn clock_ahead_from_start_gives_no_version() {
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
 
+#[test]
+fn slow_connection_does_not_inflate_round_trip() {
+    let mut script = Script::without_clock_replies(3);
+    script.run_for(Duration::from_millis(100));
+    for _ in 0..2 {
+        for (node, request) in take_clock_queries(&mut script) {
+            script.reply_clock(node, request, script.now().wall);
+        }
+    }
+    assert_eq!(script.coordinator.base_round_trip(), Duration::ZERO);
+    assert_eq!(take_clock_queries(&mut script), []);
+}
+
 /// Clocks are requested again after a period without replies.
 #[test]
 fn clocks_are_resampled_when_idle() {

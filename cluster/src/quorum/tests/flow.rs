@@ -33,6 +33,31 @@ fn write_waits_only_while_its_link_moves() {
 }
 
 #[test]
+fn interruption_after_a_slow_link_is_outlasted() {
+    let (mut script, quorum_timeout) = (Script::new(3), Duration::from_secs(20));
+    script.coordinator.set_timeouts(Duration::from_secs(1), quorum_timeout);
+    let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    transfer(&mut script, 2, quorum_timeout);
+    script.disconnect(2);
+    script.run_for(quorum_timeout * 3 / 4);
+    assert_eq!(script.results.get(&op), None);
+    script.run_for(quorum_timeout / 2);
+    assert_unknown(&script.results[&op]);
+}
+
+#[test]
+fn stalled_slow_link_causes_no_catch_up() {
+    let mut script = Script::new(3);
+    script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    script.reply_majority(WRITTEN, None);
+    transfer(&mut script, 3, STEP);
+    script.run_for(Duration::from_secs(4));
+    assert_eq!(script.lag(3), None);
+    script.run_for(Duration::from_secs(2));
+    assert_eq!(script.lag(3), Some(1));
+}
+
+#[test]
 fn stuck_write_ends_although_its_link_moves() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
@@ -88,6 +113,50 @@ fn peer_lags_only_behind_a_faster_one() {
     script.run_for(STEP);
     script.coordinator.on_reply(script.now(), NodeId(3), marks[5][0], None);
     assert!(!is_lagging(&script));
+}
+
+/// Returns a coordinator whose link to node 3 has seconds of backlog.
+fn with_saturated_link() -> Script {
+    let mut script = Script::new(3);
+    let marks = Vec::from_iter((0..20).map(|_| [3, 2].map(|node| fill(&mut script, node))));
+    script.coordinator.on_reply(script.now(), NodeId(2), marks[19][1], None);
+    for [mark, _] in &marks[..2] {
+        assert_eq!(script.coordinator.saturated_peers(script.now().at, script.now().at), []);
+        transfer(&mut script, 3, STEP);
+        script.coordinator.on_reply(script.now(), NodeId(3), *mark, None);
+    }
+    script
+}
+
+#[test]
+fn saturated_peer_gets_writes_through_catch_up() {
+    let mut script = with_saturated_link();
+    let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    script.assert_sent(Write, &[1, 2]);
+    script.reply_majority(WRITTEN, None);
+    assert!(script.results.contains_key(&op));
+    assert_eq!(script.lag(3), Some(1));
+    script.begin(b"k", Level::All, write_op(b"k", b"v"));
+    script.assert_sent(Write, &[3, 1, 2]);
+}
+
+#[test]
+fn saturated_peer_gets_writes_that_need_it() {
+    let faults: [fn(&mut Script); 3] = [
+        |it| it.disconnect(2),
+        |it| it.refuse(2, Reason::DiskFull),
+        |it| transfer(it, 3, 3 * STEP),
+    ];
+    for fault in faults {
+        let mut script = with_saturated_link();
+        let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+        script.reply(1, WRITTEN, None);
+        fault(&mut script);
+        script.run_for(STEP / 5);
+        script.assert_sent(Write, &[3]);
+        script.reply(3, WRITTEN, None);
+        assert!(script.results.contains_key(&op));
+    }
 }
 
 #[test]

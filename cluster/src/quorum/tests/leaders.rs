@@ -130,7 +130,7 @@ fn sent_round(next: [u16; 3]) -> (Script, View, Round) {
     let set = ReplicaSet::joint(&[1, 2, 3].map(NodeId), &next.map(NodeId), 1);
     let view = View::clone(script.coordinator.view().unwrap());
     let mut round = script.coordinator.new_round(script.now(), &set, &[]);
-    assert_eq!(round.take_unsent(&view)[..], *set.nodes());
+    assert_eq!(round.take_unsent(&view, &[])[..], *set.nodes());
     (script, view, round)
 }
 
@@ -153,11 +153,11 @@ fn round_resends_only_after_temporary_failures() {
     let (_, mut view, mut round) = sent_round([1, 2, 3]);
     round.on_vote(NodeId(1));
     round.on_refusal(NodeId(2), Reason::DiskFull);
-    assert!(round.take_unsent(&view).is_empty());
+    assert!(round.take_unsent(&view, &[]).is_empty());
     (1..=3).for_each(|node| round.on_lost(NodeId(node)));
-    assert_eq!((&round.take_unsent(&view)[..], round.error()), (&[NodeId(3)][..], None));
+    assert_eq!((&round.take_unsent(&view, &[])[..], round.error()), (&[NodeId(3)][..], None));
     view.reachable.remove(&NodeId(3));
-    assert!(round.take_unsent(&view).is_empty());
+    assert!(round.take_unsent(&view, &[]).is_empty());
     assert_eq!(round.error(), Some(OpError::Refused(Reason::DiskFull)));
 }
 
@@ -185,7 +185,7 @@ fn late_vote_is_absorbed_unless_first_in_term() {
         let (mut script, view, _) = sent_round([1, 2, 3]);
         let set = ReplicaSet::joint(&nodes, &nodes, 1);
         let mut round = script.coordinator.new_round(script.now(), &set, &nodes[..voter_count]);
-        round.take_unsent(&view);
+        round.take_unsent(&view, &[]);
         assert!(!script.coordinator.absorb_vote(nodes[2], round.id), "the batch is open");
         script.coordinator.on_batch_logged(script.now(), &round, 1);
         assert_eq!(script.coordinator.absorb_vote(nodes[2], round.id), voter_count == 3);

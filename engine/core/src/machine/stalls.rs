@@ -13,6 +13,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A series of timeouts ends when there has been none for this long, in addition to the request timeout.
 const TIMEOUT_GAP: Duration = Duration::from_secs(3);
+/// The same for requests that are late but have not failed, so that separate interruptions form no series.
+const OVERDUE_GAP: Duration = Duration::from_millis(200);
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -142,8 +144,9 @@ impl Core {
         let is_working = watch.tasks.check(now).is_none()
             || stuck.iter().any(|it| matches!(it.awaited, Awaited::Disk | Awaited::Leader));
         let last_timeout = self.replication.as_ref().and_then(|replication| {
-            let gap = TIMEOUT_GAP + replication.request_timeout();
-            replication.timed_out_at.filter(|at| now < *at + gap)
+            let is_recent = |at: &Instant, gap| now < *at + replication.request_timeout() + gap;
+            let failed_at = replication.timed_out_at.filter(|at| is_recent(at, TIMEOUT_GAP));
+            failed_at.max(replication.overdue_at.filter(|at| is_recent(at, OVERDUE_GAP)))
         });
         if last_timeout.is_none() {
             watch.timeouts.on_progress();
@@ -156,8 +159,8 @@ impl Core {
 /// Only a reply counts as progress. Leaders also report the steps of elections and of executions that
 /// start over, which can keep a request from timing out although it never completes.
 fn stuck_at_leaders(replication: &Replication, now: Instant) -> impl Iterator<Item = StuckWork> {
-    replication.first_slot_requests().filter_map(move |(name, arrived_at)| {
-        let waited = now.saturating_since(arrived_at);
+    replication.first_slot_requests().filter_map(move |(name, since)| {
+        let waited = now.saturating_since(since);
         (waited >= STALL_THRESHOLD).then_some(StuckWork { name, awaited: Awaited::Leader, waited })
     })
 }

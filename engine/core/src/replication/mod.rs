@@ -180,8 +180,10 @@ pub struct Replication {
     traces: Tracer,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: LookupStats,
-    /// When a request last failed or was overdue because its replicas or their leader were too slow.
+    /// When a request last failed because its replicas or their leader were too slow.
     pub(crate) timed_out_at: Option<Instant>,
+    /// When a request was last overdue, although a majority was reachable.
+    pub(crate) overdue_at: Option<Instant>,
     /// Memory charged for requests that are waiting.
     account: Account,
     outputs: VecDeque<ReplicationOutput>,
@@ -246,6 +248,7 @@ impl Replication {
             traces: Tracer::default(),
             lookups: LookupStats::default(),
             timed_out_at: None,
+            overdue_at: None,
             account,
             outputs: VecDeque::new(),
             completed: VecDeque::new(),
@@ -589,7 +592,7 @@ impl Replication {
             if let Some(output) = self.coordinator.poll_output() {
                 self.execute(now, shards, output);
             } else if let Some((peer, from)) = self.log_reads.pop_front() {
-                self.coordinator.on_log_read(now, peer, &self.sync_reader.slice(from));
+                self.read_log(now, shards, peer, from);
             } else if let Some((reply, record)) = self.local_replies.pop_front() {
                 self.on_local_reply(now, reply, record.as_ref());
             } else if let Some((request, archive)) = self.local_requests.pop_front() {

@@ -105,7 +105,7 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
     cluster.slow_links = Some(Links { bytes_per_second, buffers, read_at, sent_bytes: 0 });
     let burst = Burst {
         command: ["SET", "SET", "APPEND", "RPUSH"][rng.usize(..4)],
-        value_bytes: [20_000, 500_000, 500_000, 2_000_000, 6_000_000][rng.usize(..5)],
+        value_bytes: [20_000, 100_000, 500_000, 2_000_000, 6_000_000][rng.usize(..5)],
         tag_count: [0, 0, 1, 4][rng.usize(..4)],
         node_count: [1, 3][rng.usize(..2)],
         in_flight_max: [1, 20, 500][rng.usize(..3)],
@@ -119,8 +119,15 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
     let sent = cluster.bytes_until_quiet();
     assert!(sent <= IDLE_BYTES_MAX, "an idle cluster sends {sent} bytes after {burst:?}");
     let mut report = Report::default();
-    let command = if burst.command == "RPUSH" { "LPOP" } else { "GET" };
+    let command = if burst.command == "RPUSH" { "LPOP" } else { ["GET", "GETDEL"][rng.usize(..2)] };
     let read_count = cluster.run_burst(&Burst { command, ..burst }, rng);
+    // A removed value is in the receipt on both other replicas, and its origin fetches a long one (D4, L5).
+    let needed = needed + needed / 2;
+    let sent = cluster.bytes_until_quiet();
+    assert!(
+        sent <= needed + needed / 5,
+        "reading {burst:?} sends {sent} bytes instead of {needed}"
+    );
     report.add("checked: requests on slow links", (count + read_count) as u64);
     report
 }
@@ -130,7 +137,7 @@ impl Cluster {
     fn run_burst(&mut self, burst: &Burst, rng: &mut Rng) -> usize {
         let (count, value) = (BURST_BYTES / burst.value_bytes, vec![7; burst.value_bytes]);
         let (mut started, mut finished, end) = (0, 0, self.now + Duration::from_secs(300));
-        let is_read = matches!(burst.command, "GET" | "LPOP");
+        let is_read = matches!(burst.command, "GET" | "GETDEL" | "LPOP");
         while finished < count {
             assert!(self.now < end, "{burst:?} never finishes");
             if started < count.min(finished + burst.in_flight_max) {

@@ -347,6 +347,8 @@ pub(super) struct PendingGroup<R: Request> {
     pub(super) command_count: usize,
     /// The number of parts that the origin has been sent once (D3).
     pub(super) sent_part_count: u32,
+    /// True if the origin has been sent a batch with the long results of the last execution (D4).
+    pub(super) is_receipt_sent: bool,
     /// A [`SlotList`](crate::leader::SlotList).
     pub(super) slots: Vec<u8>,
     /// The state of the first command of a remote group.
@@ -371,6 +373,8 @@ pub(super) struct Origin<R> {
     pub(super) futile_count: u8,
     /// When a command last completed, or its leader reported progress. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
+    /// When a command last completed.
+    pub(super) completed_at: Instant,
     /// When the requests last stayed only because of the quorum timeout (F6).
     pub(super) stalled_at: Option<Instant>,
     /// The start of the first such silence since a command last completed.
@@ -394,6 +398,7 @@ impl<R> Default for Origin<R> {
             timeout_count: 0,
             futile_count: 0,
             progress_at: Instant::ZERO,
+            completed_at: Instant::ZERO,
             stalled_at: None,
             stalled_since: None,
             queued_behind: None,
@@ -609,9 +614,13 @@ impl<R: Request> Slots<R> {
         work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 
-    /// Returns this core's first request for each slot or cohort that has any, in linear time.
-    pub fn first_requests(&self) -> impl Iterator<Item = &R> {
-        self.active.iter().filter_map(|slot| self.get(slot)?.work.as_ref()?.origin.requests.front())
+    /// Returns this core's first request for each slot or cohort that has any, and the time at which it became the
+    /// first. Takes linear time.
+    pub fn first_requests(&self) -> impl Iterator<Item = (&R, Instant)> {
+        self.active.iter().filter_map(|slot| {
+            let origin = &self.get(slot)?.work.as_ref()?.origin;
+            origin.requests.front().map(|it| (it, it.arrived_at().max(origin.completed_at)))
+        })
     }
 
     /// Returns the number of slots that have work in flight. One in a shared group counts half.

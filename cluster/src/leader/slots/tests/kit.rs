@@ -33,7 +33,7 @@ pub(super) struct Sent {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) instance: Instance,
-    id: u64,
+    pub(super) id: u64,
     pub(super) bytes: Vec<u8>,
 }
 

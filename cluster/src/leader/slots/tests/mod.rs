@@ -4,6 +4,7 @@
 mod kit;
 mod large;
 mod queues;
+mod receipts;
 mod replica;
 mod shared;
 

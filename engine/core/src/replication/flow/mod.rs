@@ -4,11 +4,15 @@ pub(super) mod patience;
 
 use std::rc::Rc;
 
+use gridkv_cluster::leader::Message;
+use gridkv_cluster::leader::slots::Address;
+use gridkv_cluster::wire::VERSION_MISSED;
 use gridkv_cluster::wire::message::{NO_REPLY, Reply, ReplyKind, encode_key};
-use gridkv_cluster::{NodeId, Now, Version};
+use gridkv_cluster::{NodeId, Now, ShardRange, Version};
 
 use super::{PeerShard, Replication, ReplicationOutput};
 use crate::reply_to::LinkId;
+use crate::shard::Shards;
 
 /// The load that a core may have in flight, and the addition per millisecond of a round trip. Peers
 /// work it off well within a leader timeout. Further requests wait in the sockets of their clients.
@@ -16,8 +20,7 @@ const LOAD_MAX: usize = 1_024;
 const LOAD_PER_MILLISECOND: usize = 32;
 /// This many commands for a leader count as one, because they share their slot's rounds.
 const COMMANDS_PER_LOAD: usize = 16;
-/// The amount by which the requests of one event loop iteration may overfill the windows.
-const ADMITTED_BYTES_MAX: usize = 2 << 20;
+/// The requests of one event loop iteration may overfill the windows by their size, or else by this much.
 const ADMITTED_BYTES_MAX_IF_CONGESTED: usize = 256 << 10;
 
 /// The traffic that the windows do not include yet.
@@ -50,7 +53,7 @@ impl Replication {
         let bytes = self.uncounted.admitted_bytes;
         if self.coordinator.is_window_full()
             || (bytes >= ADMITTED_BYTES_MAX_IF_CONGESTED
-                && (bytes >= ADMITTED_BYTES_MAX
+                && (bytes >= self.coordinator.base_window_bytes()
                     || self.coordinator.is_congested(self.last_event_at)))
             || self.coordinator.op_bytes() > self.config.op_bytes_max / 4 * 3
         {
@@ -99,6 +102,30 @@ impl Replication {
         let request = self.coordinator.on_sent(self.last_event_at, (to.node, to.shard), bytes)?;
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
         Some(ReplicationOutput::PeerRequest { to, request, mutation })
+    }
+
+    /// Reads a slice of the sync log for the catch-up of `peer`. If a peer on a slow link has fallen out of
+    /// that log, it must start anti-entropy. Others do so when they reconnect.
+    pub(super) fn read_log(&mut self, now: Now, shards: &Shards, peer: NodeId, from: u64) {
+        let slice = self.sync_reader.slice(from);
+        self.coordinator.on_log_read(now, peer, &slice);
+        if slice.lost_count > 0
+            && self.coordinator.is_link_slow(now.at, peer)
+            && let Some(view) = self.coordinator.view()
+            && view.topology.version >= VERSION_MISSED
+            && let Some((member, (first, last))) =
+                view.topology.by_node(peer).zip(shards.token_bounds())
+        {
+            for shard in ShardRange::owners(first, last, member.shard_count) {
+                let slot = ShardRange::new(shard, member.shard_count).first().slot();
+                self.slots.outbox.push(
+                    Address::Peer(peer, shard),
+                    slot.into(),
+                    0,
+                    &Message::Missed,
+                );
+            }
+        }
     }
 
     /// Records that bytes from a peer are arriving slowly on `link`, and reports that on the same link.

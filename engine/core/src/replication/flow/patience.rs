@@ -216,8 +216,11 @@ impl Replication {
     fn end_abandoned_ops(&mut self, now: Now, shards: &mut Shards) {
         for op in self.coordinator.overdue_ops().collect::<Vec<_>>() {
             let pending = self.pending.get(op);
-            if pending.is_some() && !self.coordinator.has_slow_link(now.at) {
-                self.timed_out_at = Some(now.at);
+            if pending.is_some()
+                && !self.lacks_majority()
+                && !self.coordinator.has_slow_link(now.at)
+            {
+                self.overdue_at = Some(now.at);
             }
             if pending.is_some_and(|it| self.hosts.departures.is_abandoned(&it.request)) {
                 self.coordinator.on_abandoned(now, op);

@@ -41,9 +41,9 @@ impl Replication {
         self.slots.unsettled().all(|head| head.unsettled_since() > Some(time))
     }
 
-    /// Returns the name and arrival time of the first request that waits for each slot's leader.
+    /// Returns the name of the first request that waits for each slot's leader, and since when it is the first.
     pub(crate) fn first_slot_requests(&self) -> impl Iterator<Item = (&'static str, Instant)> {
-        self.slots.first_requests().map(|first| (first.request.name(), first.arrived_at))
+        self.slots.first_requests().map(|(first, since)| (first.request.name(), since))
     }
 
     /// Keeps later writes from displacing parts of the batches up to the `cut` of a snapshot.
@@ -305,6 +305,9 @@ impl Replication {
                 }
             }
             return;
+        }
+        if *message == Message::Missed {
+            return self.anti_entropy.on_write_dropped(now);
         }
         if self.coordinator.view().is_some() && shards.owns(slot.slot.first()) {
             self.handle_slot(now, shards, slot, Event::Message(sender, id, message));
