@@ -1,9 +1,29 @@
-//! Registers the backends that are compiled in.
+//! Registers the backends that are compiled in, and dispatches to them by name.
 
 use gridkv_cluster::registry::Component;
 
 use crate::backend::{Eviction, Options, Storage};
+use crate::directory::{Directory, DirectoryError};
 use crate::registry::{Backend, Registry, Retention};
+
+/// Verifies that the `files` of each shard, which the `backend` has closed for a snapshot, are complete.
+/// Blocks on disk I/O.
+///
+/// # Errors
+///
+/// [`DirectoryError`] if one has been truncated, or cannot be read.
+#[cfg_attr(not(feature = "file"), expect(unused_variables, reason = "only `file` can verify them"))]
+pub fn verify_snapshot_files(
+    backend: &str,
+    directory: &Directory,
+    files: &[Vec<String>],
+) -> Result<(), DirectoryError> {
+    #[cfg(feature = "file")]
+    if backend == "file" {
+        return crate::file::verify_segment_sizes(directory, files);
+    }
+    Ok(())
+}
 
 impl Component for Backend {
     const KIND: &str = "storage backend";

@@ -72,6 +72,7 @@ pub use backend::{
     Reporting, Reserve, SHARED_VALUE_BYTES_MIN, Stats, Step, Storage, StoreEvent, Ticket,
     Tombstones, shared,
 };
+pub use built_in::verify_snapshot_files;
 pub use bytes::Bytes;
 pub use cpu::prefetch;
 pub use gridkv_cluster::registry::UnknownName;

@@ -12,7 +12,7 @@ use crate::directory::{Directory, DirectoryError};
 /// # Errors
 ///
 /// [`DirectoryError::Damaged`] for the first that is too short or has lost its start, or [`DirectoryError::Io`].
-pub fn verify_segment_sizes(
+pub(crate) fn verify_segment_sizes(
     directory: &Directory,
     files: &[Vec<String>],
 ) -> Result<(), DirectoryError> {

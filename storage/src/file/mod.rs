@@ -80,7 +80,7 @@ pub use self::damage::{Damage, DamagedPart};
 use self::dirty::{DeltaLog, DirtySet};
 pub use self::error::RecoveryError;
 use self::eviction::state::Evictor;
-pub use self::extent::verify_segment_sizes;
+pub(crate) use self::extent::verify_segment_sizes;
 use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};

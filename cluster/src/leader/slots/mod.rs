@@ -15,7 +15,7 @@
 //! - `acceptor`: votes, and maintains the head
 //! - `sharing`, `shared_head`: what these roles do differently for a cohort of slots
 //! - `parts`: stores, fetches and applies a large batch in steps
-//! - `transfer`: sends long commands and replies in pieces
+//! - `transfer`: sends long commands and replies in pieces, and omits what their receiver already has
 //! - `events`: the entry points and timers
 //! - `invariants`: what must hold after each event
 //! - `outbox`: packs the messages for each peer
@@ -25,7 +25,6 @@
 //!
 //! Every step that can wait for the disk or for parts is restartable. Meanwhile, the slot's messages queue up.
 
-mod abridge;
 mod acceptor;
 mod election;
 mod events;

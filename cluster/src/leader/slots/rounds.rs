@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::outbox::Address;
 use super::state::{InFlight, PendingGroup, Phase};
-use super::{Attempt, Current, Host, SlotDriver, abridge};
+use super::transfer::abridge;
+use super::{Attempt, Current, Host, SlotDriver};
 use crate::leader::{
     Ballot, Changes, Decline, HeadState, LeaderBatch, Message, Records, SlotList, Witnesses,
 };
@@ -34,6 +35,12 @@ const fn as_lagging(error: RecordError) -> RecordError {
         }
         error => error,
     }
+}
+
+/// Packs only the keys and versions of the witnesses into `out`.
+fn without_values<'o>(witnesses: Witnesses<'_>, out: &'o mut Vec<u8>) -> Witnesses<'o> {
+    pack_all(out, witnesses.records.iter().map(|it| Mutation::new(it.key, None, it.version)));
+    Witnesses { has_values: false, records: List::new(out) }
 }
 
 impl<H: Host> SlotDriver<'_, H> {
@@ -101,11 +108,7 @@ impl<H: Host> SlotDriver<'_, H> {
             Witnesses { has_values: true, records: List::new(&self.work.witnesses) };
         let (mut versions, mut history, mut known) = (Vec::new(), Vec::new(), Vec::new());
         if !is_retry && self.work.witnesses.len() > INLINE_WITNESS_BYTES_MAX {
-            pack_all(
-                &mut versions,
-                witnesses.records.iter().map(|it| Mutation::new(it.key, None, it.version)),
-            );
-            witnesses = Witnesses { has_values: false, records: List::new(&versions) };
+            witnesses = without_values(witnesses, &mut versions);
         }
         let wants_lease = self.node.config.has_read_leases && !self.is_shared;
         let bases = List::new(&self.work.bases);

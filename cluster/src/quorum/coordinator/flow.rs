@@ -51,6 +51,8 @@ const MARK_COUNT_MAX: usize = 1_024;
 const LAG_MARK_COUNTS: [usize; 2] = [8, 32];
 /// A stream is slow once it has been within frames for this long. Well below any timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
+/// The pace of a link is known once it has moved for this long.
+const PACE_TIME_MIN: Duration = Duration::from_millis(100);
 /// What is known about a link counts for this long.
 const MEMORY: Duration = Duration::from_secs(1);
 /// If all windows are full, they count for this long. Silent links have usually failed by then.
@@ -85,14 +87,33 @@ struct Window {
     /// When the oldest mark became the oldest.
     advanced_at: Instant,
     acknowledged: OpId,
-    /// The time that each of the last two acknowledgements has taken.
-    intervals: [Duration; 2],
+    pace: Pace,
 }
 
-impl Window {
-    /// Estimates the time until all marks are acknowledged. A single pause does not count.
-    fn drain_time(&self) -> Duration {
-        self.intervals[0].min(self.intervals[1]) * self.marks.len() as u32
+/// The recent throughput of a slow link, since its window was last empty. Only the time in which it is known
+/// to deliver bytes counts, so a pause of the peer does not lower it.
+#[derive(Debug, Default)]
+struct Pace {
+    moving_time: Duration,
+    acknowledged_bytes: usize,
+}
+
+impl Pace {
+    /// Records a report that the link has moved, `elapsed` after the previous one.
+    fn on_moved(&mut self, elapsed: Duration) {
+        self.moving_time += elapsed.min(2 * REPORT_INTERVAL);
+        if self.moving_time > MEMORY {
+            self.moving_time /= 2;
+            self.acknowledged_bytes /= 2;
+        }
+    }
+
+    /// Returns true if the link would need over a second for `bytes`.
+    fn is_too_slow_for(&self, bytes: usize) -> bool {
+        let delivered_bytes = self.acknowledged_bytes + MARK_BYTES;
+        self.moving_time >= PACE_TIME_MIN
+            && self.moving_time.as_micros() * bytes as u128
+                > MEMORY.as_micros() * delivered_bytes as u128
     }
 }
 
@@ -152,7 +173,7 @@ impl Coordinator {
         let (id, mut bytes) = (self.ops.skip(), std::mem::take(&mut window.unmarked_bytes));
         window.marked_bytes += bytes;
         match window.marks.len() {
-            0 => window.advanced_at = now,
+            0 => (window.advanced_at, window.pace) = (now, Pace::default()),
             MARK_COUNT_MAX => bytes += window.marks.pop_back().map_or(0, |it| it.1),
             _ => {}
         }
@@ -167,8 +188,9 @@ impl Coordinator {
     pub(super) fn on_mark(&mut self, now: Instant, from: NodeId, id: OpId) {
         for (_, window) in self.flow.windows.range_mut((from, 0)..=(from, u16::MAX)) {
             if let Ok(at) = window.marks.binary_search_by_key(&id, |it| it.0) {
-                window.marked_bytes -= window.marks.drain(..=at).map(|it| it.1).sum::<usize>();
-                window.intervals = [window.intervals[1], now.saturating_since(window.advanced_at)];
+                let bytes: usize = window.marks.drain(..=at).map(|it| it.1).sum();
+                window.marked_bytes -= bytes;
+                window.pace.acknowledged_bytes += bytes;
                 (window.advanced_at, window.acknowledged) = (now, id);
             }
         }
@@ -190,7 +212,10 @@ impl Coordinator {
             self.flow.periods = [self.flow.periods[1], self.ops.skip().0];
             self.flow.period_ends_at = now + TRANSIT_MAX;
         }
-        self.flow.moved_at.insert(node, now);
+        let elapsed = now.saturating_since(self.flow.moved_at.insert(node, now).unwrap_or(now));
+        for (_, window) in self.flow.windows.range_mut((node, 0)..=(node, u16::MAX)) {
+            window.pace.on_moved(elapsed);
+        }
         self.check_windows(now);
         OpId(self.flow.periods[0])
     }
@@ -258,7 +283,7 @@ impl Coordinator {
 
     fn find_saturated_peers(&mut self, now: Instant) {
         let windows = self.flow.windows.iter().filter(|&(&(node, _), window)| {
-            window.drain_time() > MEMORY
+            window.pace.is_too_slow_for(window.marked_bytes)
                 && self.is_link_slow(now, node)
                 && self.is_overtaken(now, node, window)
         });

@@ -120,11 +120,9 @@ fn with_saturated_link() -> Script {
     let mut script = Script::new(3);
     let marks = Vec::from_iter((0..20).map(|_| [3, 2].map(|node| fill(&mut script, node))));
     script.coordinator.on_reply(script.now(), NodeId(2), marks[19][1], None);
-    for [mark, _] in &marks[..2] {
-        assert_eq!(script.coordinator.saturated_peers(script.now().at, script.now().at), []);
-        transfer(&mut script, 3, STEP);
-        script.coordinator.on_reply(script.now(), NodeId(3), *mark, None);
-    }
+    transfer(&mut script, 3, 2 * STEP);
+    assert_eq!(script.coordinator.saturated_peers(script.now().at, script.now().at), []);
+    transfer(&mut script, 3, STEP);
     script
 }
 

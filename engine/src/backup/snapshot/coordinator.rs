@@ -12,6 +12,7 @@ use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
 use gridkv_storage::directory::{self, ClusterPart, DirectoryError, SnapshotName, SnapshotSpec};
+use gridkv_storage::verify_snapshot_files;
 
 use super::retention::RetentionWorker;
 use super::settle::{
@@ -264,10 +265,7 @@ impl Coordinator {
             record_count += rolled.record_count;
         }
         // A snapshot without those records must not replace the earlier ones.
-        #[cfg(feature = "file")]
-        if self.caller.node().config.storage == "file" {
-            gridkv_storage::file::verify_segment_sizes(self.data.directory(), &files)?;
-        }
+        verify_snapshot_files(&self.caller.node().config.storage, self.data.directory(), &files)?;
         let created_ms = self.created_at.as_millis();
         let part = self.part(ownership, cut)?;
         let token_key = self.caller.node().token_keys.current();

@@ -121,7 +121,11 @@ impl<D: Disk> Wal<D> {
             Priority::Deletion => unborrowed,
             Priority::Consensus => unborrowed + deletions + heads,
             Priority::Consumer => unborrowed + deletions + heads + consensus,
-            Priority::Repair => unborrowed + deletions + heads + consensus + file / 8,
+            Priority::Repair => {
+                // A repair may start a segment, with which the share of heads grows.
+                let heads = all_heads.min((segment_bytes + file) / 4);
+                unborrowed + deletions + heads + consensus + file / 8
+            }
             Priority::Client => {
                 let others = deletions + heads_for_clients + consensus + file / 8 + repairs;
                 compaction + others.max(self.totals.undersized_bytes)

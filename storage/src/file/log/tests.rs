@@ -104,10 +104,10 @@ impl Fixture {
 
 #[test]
 fn each_priority_leaves_space_for_the_next() {
-    use Priority::{Client, Compaction, Consumer, Deletion, Flush, Overdraft, Repair};
-    let mut fx = Fixture::with_capacity(6);
+    use Priority::{Client, Compaction, Consensus, Consumer, Deletion, Flush, Overdraft, Repair};
+    let mut fx = Fixture::with_capacity(7);
     fx.log.missing_head_count = Some(100);
-    for priority in [Client, Consumer, Repair, Deletion, Overdraft, Compaction, Flush] {
+    for priority in [Client, Repair, Consumer, Consensus, Deletion, Overdraft, Compaction, Flush] {
         fx.append(500, priority).unwrap();
         assert_eq!(fx.fill(priority), AppendError::Full);
         assert!(fx.log.accepts_writes(), "waiters are notified that the disk is full");

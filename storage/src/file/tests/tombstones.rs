@@ -46,7 +46,7 @@ fn expired_values_leave_the_disk() {
     assert!(fx.stats().disk_bytes > 1 << 20);
     fx.run_until_idle(&disk);
     for is_reopened in [false, true] {
-        let bound = KEY_COUNT * TOMBSTONE_BYTES * 3 / 2 + 5 * u64::from(SEGMENT_BYTES);
+        let bound = KEY_COUNT * TOMBSTONE_BYTES * 3 / 2 + 6 * u64::from(SEGMENT_BYTES);
         let disk_bytes = fx.stats().disk_bytes;
         assert!(disk_bytes <= bound, "{disk_bytes} bytes, reopened: {is_reopened}");
         assert_eq!(fx.store.stats().tombstone_count, KEY_COUNT);

@@ -1,9 +1,9 @@
 //! Sends and receives messages without the bytes that their receiver already has (D3, D4).
 
-use super::outbox::{Address, Sender};
-use super::state::PendingGroup;
-use super::{Host, Request, SlotDriver};
 use crate::leader::abridgment::{ABRIDGED_BYTES_MIN, Abridger};
+use crate::leader::slots::outbox::{Address, Sender};
+use crate::leader::slots::state::PendingGroup;
+use crate::leader::slots::{Host, Request, SlotDriver};
 use crate::leader::{Abridgment, Decline, GapSource, Instance, Message};
 use crate::model::archive::Packed;
 use crate::quorum::View;
@@ -14,14 +14,14 @@ use crate::{NodeId, probe};
 const RECEIPT_BYTES_MIN: usize = 4 << 10;
 
 impl<R: Request> PendingGroup<R> {
-    pub(super) fn packed_commands(&self) -> &[u8] {
+    pub(in crate::leader::slots) fn packed_commands(&self) -> &[u8] {
         self.long_command.as_deref().unwrap_or(&self.commands)
     }
 }
 
 /// Returns true if `request` is a batch that is long enough to abridge.
 #[inline]
-pub(super) fn is_worthwhile(request: &Message<'_>, view: &View) -> bool {
+pub(in crate::leader::slots) fn is_worthwhile(request: &Message<'_>, view: &View) -> bool {
     let Message::Accept { batch, .. } = request else { return false };
     (batch.records.bytes().len() >= ABRIDGED_BYTES_MIN
         || batch.receipts.bytes().len() >= RECEIPT_BYTES_MIN)
@@ -31,7 +31,7 @@ pub(super) fn is_worthwhile(request: &Message<'_>, view: &View) -> bool {
 /// Abridges the first copy of a batch for one replica. `origin` has the group of that replica, if the batch
 /// includes one, and the destination of the batch.
 #[cold]
-pub(super) fn batch<'m, 'a, R: Request>(
+pub(in crate::leader::slots) fn batch<'m, 'a, R: Request>(
     accept: &'m Message<'a>,
     origin: Option<(&mut PendingGroup<R>, Instance, Address)>,
     has_previous_batch: bool,
@@ -57,7 +57,7 @@ pub(super) fn batch<'m, 'a, R: Request>(
 impl<H: Host> SlotDriver<'_, H> {
     /// Returns the index of the group that `node` has in the current batch, if D3 applies to it.
     #[inline]
-    pub(super) fn group_to_abridge(&self, node: NodeId) -> Option<usize> {
+    pub(in crate::leader::slots) fn group_to_abridge(&self, node: NodeId) -> Option<usize> {
         self.work.groups.iter().take(self.work.executed_count).position(|it| {
             it.sender.node == node
                 && it.packed_commands().len() >= ABRIDGED_BYTES_MIN
@@ -67,7 +67,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Replies to a group whose origin has been sent its receipt (D4).
     #[cold]
-    pub(super) fn respond_by_receipt(
+    pub(in crate::leader::slots) fn respond_by_receipt(
         &mut self,
         group: &PendingGroup<H::Request>,
         done: &Message<'_>,
@@ -80,7 +80,12 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Restores a message from the arguments of this core's group and the receipts of its head, and
     /// handles it.
     #[cold]
-    pub(super) fn on_abridged(&mut self, sender: Sender, id: u64, abridgment: Abridgment<'_>) {
+    pub(in crate::leader::slots) fn on_abridged(
+        &mut self,
+        sender: Sender,
+        id: u64,
+        abridgment: Abridgment<'_>,
+    ) {
         let (origin, receipts) = (&self.work.origin, self.state.head.batch().receipts);
         let group = origin.group.filter(|it| it.id == abridgment.group);
         let whole = abridgment.expand(|source| match source {

@@ -8,6 +8,8 @@
 //! The receiver limits the bytes in flight, so that the messages of other slots are not held up. A
 //! transfer that fails counts as a lost message.
 
+pub(super) mod abridge;
+
 use std::time::Duration;
 
 use super::origin::NANOS_PER_BYTE;
