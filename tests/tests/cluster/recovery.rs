@@ -185,10 +185,12 @@ fn rolled_back_directory_is_noticed_before_counting() {
     let mut client = cluster.members[0].connect_at("quorum");
     // Peers may be reported alive before the links to them have been reopened.
     wait_for("two of three serve", || client.cmd("SET key:0 newer") == ok());
-    client.set_each(&numbered_keys(KEY_COUNT), "newer");
-    // The first report only contains the version that the store was opened with.
-    for _ in 0..2 {
-        cluster.members[1].wait_for_log(&["sending the durable watermark to peers"]);
+    // The first report of each core may contain only the version that its store was opened with.
+    for _ in 0..3 {
+        let report = ["sending the durable watermark to peers"];
+        while cluster.members[1].find_in_log(&report).is_some() {}
+        client.set_each(&numbered_keys(KEY_COUNT), "newer");
+        cluster.members[1].wait_for_log(&report);
     }
     cluster.members[1].terminate();
     copy(&older, &data);

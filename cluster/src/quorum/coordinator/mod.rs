@@ -472,7 +472,7 @@ impl Coordinator {
                 }
                 Some(_) => {}
                 None if matches!(reply.kind, ReplyKind::Clock) => {
-                    self.on_clock_reply(now, from, id)
+                    self.on_clock_reply(now, from, id);
                 }
                 None => self.on_late_read_reply(id, from, reply, mutation),
             }
