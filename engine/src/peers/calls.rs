@@ -89,7 +89,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             }
             control.calls.last_id += 1;
             let id = control.calls.last_id;
-            let target = Target { node: Some(node), address, shard: CONTROL };
+            let target = Target::member(node, address, CONTROL);
             let link = context.links.dial(target);
             let pending = PendingCall {
                 node,
@@ -194,7 +194,7 @@ impl PeerHost {
             let is_draining = context.node.draining.load(Ordering::Acquire);
             for node in router.update(context.now.at, leaders, is_draining) {
                 let Some(member) = topology.by_node(node) else { continue };
-                let target = Target { node: Some(node), address: member.address, shard: CONTROL };
+                let target = Target::member(node, member.address, CONTROL);
                 let link = context.links.dial(target);
                 // No pending call has the ID 0. The router retries on its own.
                 let call = Call::Ports(Box::new(router.announcement())).encode(0);

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gridkv_cluster::leader::slots::Lane;
 use gridkv_cluster::model::archive::aligned;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_RELAY;
@@ -23,8 +24,8 @@ use gridkv_core::reply_to::LinkId;
 
 use super::PeerState;
 use super::host::PeerHost;
+use super::link::QUEUED_BYTES_MAX;
 use super::link::links::Links;
-use super::link::{QUEUED_BYTES_MAX, Target};
 use crate::runtime::state::CoreState;
 
 /// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.
@@ -53,11 +54,12 @@ impl Route {
     fn direct(links: &mut Links, state: &ClusterState, to: NodeId, token: Token) -> Option<Self> {
         let member = state.topology.by_node(to)?;
         let shard = ShardRange::owner(token, member.shard_count).0;
-        let id = links.dial(Target { node: Some(to), address: member.address, shard });
+        let peer = PeerShard { node: to, address: member.address, shard, lane: Lane::Data };
+        let id = links.dial(peer.into());
         let link = links.get_mut(id)?;
         Some(Self {
             link: id,
-            peer: PeerShard { node: to, address: member.address, shard },
+            peer,
             relayed: None,
             connection: link.connection().filter(|_| link.is_open()).map(u64::from),
             is_failing: link.is_failing(),

@@ -141,6 +141,15 @@ fn guarantees_hold_while_requests_wait() {
 
 #[test]
 #[ignore = "slow"]
+fn votes_may_overtake_other_messages() {
+    let (report, count) =
+        run_all(crate::schedules::run, (crate::schedules::FIRST_CONGESTED_SEED..).take(60));
+    let name = "probe: a request for a vote passes a backlog";
+    assert!(report.sum(name) >= count, "too few of {name}:\n{report}");
+}
+
+#[test]
+#[ignore = "slow"]
 fn cache_survives_adversarial_schedules() {
     let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(40));
     crate::schedules::assert_coverage(&report, count);

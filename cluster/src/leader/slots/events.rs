@@ -259,7 +259,8 @@ impl<R: Request> Slots<R> {
 
     /// Records a vote for the round `id` that is not passed to its slot.
     #[inline]
-    pub fn on_absorbed_vote(&mut self, now: Instant, node: NodeId, id: u64) {
+    pub fn on_absorbed_vote(&mut self, now: Instant, node: NodeId, instance: Instance, id: u64) {
+        self.outbox.lanes.on_response(node, (instance, id));
         self.answers.record(now, node, split_request_id(id).0);
     }
 

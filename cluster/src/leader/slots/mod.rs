@@ -51,7 +51,7 @@ pub use self::host::{
     Store, SyncPoint, Writes,
 };
 pub use self::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Outbox, Sender};
-pub use self::state::Slots;
+pub use self::state::{Lane, Slots};
 
 use std::time::Duration;
 

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use super::SyncPoint;
+use super::state::{Lane, Lanes};
 use crate::leader::{Instance, Message, SlotMessage};
 use crate::model::archive::Packed;
 use crate::quorum::View;
@@ -23,7 +24,7 @@ pub enum Address {
     /// This core's anti-entropy, which has supplied a head.
     AntiEntropy,
     /// A request goes to a shard of a peer.
-    Peer(NodeId, u16),
+    Peer(NodeId, u16, Lane),
     /// A response returns on the link of its request.
     Link(u32),
 }
@@ -36,7 +37,7 @@ impl Address {
             return Self::Local;
         }
         let shard_count = view.topology.by_node(node).map_or(1, |member| member.shard_count);
-        Self::Peer(node, ShardRange::owner(slot.first(), shard_count).0)
+        Self::Peer(node, ShardRange::owner(slot.first(), shard_count).0, Lane::Data)
     }
 }
 
@@ -61,6 +62,7 @@ pub struct Outbox {
     ready: VecDeque<Envelope>,
     held: VecDeque<Envelope>,
     spare: Vec<Vec<u8>>,
+    pub(super) lanes: Lanes,
 }
 
 impl Outbox {
@@ -78,6 +80,37 @@ impl Outbox {
         id: u64,
         message: &Message<'_>,
     ) {
+        let (envelope, _) = self.open(to, hold);
+        SlotMessage { instance, id, message: *message }.pack(envelope);
+    }
+
+    /// Adds the request of a leader or candidate, which may pass the backlog of a slow link (F8).
+    pub(super) fn push_request(
+        &mut self,
+        (to, is_link_slow): (Address, bool),
+        instance: Instance,
+        id: u64,
+        request: &Message<'_>,
+    ) {
+        let (envelope, index) = self.open(to, None);
+        let start = envelope.len();
+        SlotMessage { instance, id, message: *request }.pack(envelope);
+        let bytes = envelope.len() - start;
+        if !Lanes::is_routine(is_link_slow, bytes)
+            && let Address::Peer(node, shard, _) = to
+            && self.lanes.choose(node, (instance, id), request, bytes) == Lane::Votes
+        {
+            self.ready[index].bytes.truncate(start);
+            if start == 0 {
+                self.ready.remove(index);
+            }
+            self.push(Address::Peer(node, shard, Lane::Votes), instance, id, request);
+        }
+    }
+
+    /// Returns the envelope that takes the next message, and its position in its queue.
+    #[inline]
+    fn open(&mut self, to: Address, hold: Option<SyncPoint>) -> (&mut Vec<u8>, usize) {
         let queue = if hold.is_some() { &mut self.held } else { &mut self.ready };
         let last = queue.iter().rposition(|it| it.to == to && it.hold == hold);
         let index =
@@ -85,7 +118,12 @@ impl Outbox {
                 queue.push_back(Envelope { to, hold, bytes: self.spare.pop().unwrap_or_default() });
                 queue.len() - 1
             });
-        SlotMessage { instance, id, message: *message }.pack(&mut queue[index].bytes);
+        (&mut queue[index].bytes, index)
+    }
+
+    /// Forgets the requests for a peer that will not answer them.
+    pub fn on_lost(&mut self, node: NodeId) {
+        self.lanes.on_lost(node);
     }
 
     /// Returns true if a vote is waiting for a write-ahead log.

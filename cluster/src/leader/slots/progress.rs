@@ -69,6 +69,7 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Records a message that shows that `from` has served the request `id` (F5).
     #[inline]
     pub(super) fn record_answer(&mut self, from: NodeId, id: u64, message: &Message<'_>) {
+        self.slots.outbox.lanes.on_response(from, (self.instance(), id));
         let request = match message {
             Message::Accepted
             | Message::Opened(_)

@@ -150,8 +150,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let has_previous_batch = leader.is_serving && self.now.at >= leader.sends_deltas_from;
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
+            let link = (to, self.node.coordinator.is_link_slow(self.now.at, node));
             let mut send =
-                |message: &Message<'_>| self.slots.outbox.push(to, instance, id, message);
+                |message: &Message<'_>| self.slots.outbox.push_request(link, instance, id, message);
             if is_abridged {
                 let mut groups = self.work.groups.iter_mut().take(self.work.executed_count);
                 let group = groups.find(|it| it.sender.node == node).map(|it| (it, instance, to));
@@ -168,11 +169,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let Some(ballot) = self.work.committed.take() else { return };
         for &node in self.replicas.nodes() {
             if node != self.local && self.view.reachable.contains(&node) {
-                self.send(
-                    Address::of_replica(self.view, node, self.slot),
-                    0,
-                    &Message::Commit(ballot),
-                );
+                let to = Address::of_replica(self.view, node, self.slot);
+                let link = (to, self.node.coordinator.is_link_slow(self.now.at, node));
+                self.slots.outbox.push_request(link, self.instance(), 0, &Message::Commit(ballot));
             }
         }
     }

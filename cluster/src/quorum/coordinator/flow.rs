@@ -5,7 +5,7 @@
 //! A clock request follows every [`MARK_BYTES`] of requests on a link. Peers answer it at once, so its
 //! reply acknowledges all bytes before it. Client requests, catch-up and consensus count alike. While too
 //! many bytes are unacknowledged, the core starts no request, and those wait in the sockets of their clients.
-//! The windows shrink while they take long to drain, because elections wait behind their contents.
+//! The windows shrink while they take long to drain, because every new request waits behind their contents.
 //!
 //! # Slow links
 //!
@@ -30,9 +30,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::leaders::LEADER_TIMEOUT;
-use super::{Coordinator, request_id};
+use super::{Config, Coordinator, request_id, split_request_id};
 use crate::quorum::OpId;
-use crate::wire::message::{PeerRequest, PeerRequestKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, RequestId};
 use crate::{Instant, NodeId, probe};
 
 /// The interval of acknowledgements, in bytes.
@@ -145,8 +145,14 @@ impl Flow {
 
     /// Returns until when the confirmation of `id` may still be on a slow link with `node`. One of several
     /// connections can stall for seconds while the others take the bandwidth.
-    pub(super) fn in_transit_until(&self, node: NodeId, id: OpId) -> Option<Instant> {
-        self.moved_at(node, id).map(|at| at + SILENCE_MAX)
+    pub(super) fn in_transit_until(
+        &self,
+        node: NodeId,
+        id: RequestId,
+        config: &Config,
+    ) -> Option<Instant> {
+        let moved_at = self.moved_at(node, split_request_id(id).0)?;
+        Some(moved_at + SILENCE_MAX.max(config.request_timeout))
     }
 
     /// Returns when a slow link with `node` last moved, if that concerns the operation `id`.

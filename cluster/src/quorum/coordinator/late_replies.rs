@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Coordinator, CoordinatorOutput};
-use super::{OpState, Stats, split_request_id};
+use super::{OpState, Stats};
 use crate::model::NodeId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::time::{Instant, Now};
@@ -74,7 +74,7 @@ impl Coordinator {
     ) {
         for (node, status) in &targets.nodes {
             let is_in_transit =
-                || self.flow.in_transit_until(*node, split_request_id(request_id).0) > Some(now.at);
+                || self.flow.in_transit_until(*node, request_id, &self.config) > Some(now.at);
             let missed = match status {
                 Status::Acked | Status::Superseded => None,
                 Status::Sent if deadline > now.at || is_in_transit() => {

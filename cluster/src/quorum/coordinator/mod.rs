@@ -497,8 +497,7 @@ impl Coordinator {
         if self.flow.full_until.is_some() {
             self.check_windows(now.at);
         }
-        self.unconfirmed
-            .extend(|peer, id| self.flow.in_transit_until(peer, split_request_id(id).0));
+        self.unconfirmed.extend(|peer, id| self.flow.in_transit_until(peer, id, &self.config));
         while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
             self.catch_up.record_miss(peer, sequence);
         }

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
-use gridkv_cluster::leader::slots::Slots;
+use gridkv_cluster::leader::slots::{Lane, Slots};
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
@@ -681,5 +681,5 @@ pub(crate) fn pop_front<T>(queue: &mut VecDeque<T>) -> Option<T> {
 fn peer_shard(state: &ClusterState, node: NodeId, token: Token) -> Option<PeerShard> {
     let member = state.topology.by_node(node)?;
     let shard = ShardRange::owner(token, member.shard_count).0;
-    Some(PeerShard { node, address: member.address, shard })
+    Some(PeerShard { node, address: member.address, shard, lane: Lane::Data })
 }

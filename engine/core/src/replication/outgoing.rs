@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 
+use gridkv_cluster::leader::slots::Lane;
 use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::wire::message::{self, PeerRequest, PeerRequestKind, Reply};
@@ -27,6 +28,8 @@ pub struct PeerShard {
     pub address: SocketAddr,
     /// The index of the shard in the peer.
     pub shard: u16,
+    /// The connection to that shard.
+    pub lane: Lane,
 }
 
 /// An action for the driver.

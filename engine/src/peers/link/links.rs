@@ -5,6 +5,9 @@
 //! connects the control cores. Messages are batched into frames, which are sent before and after
 //! the stores advance. Replies return on the same link.
 //!
+//! Once a link has been slow, it gets a second one as its [lane](Lane) for votes. While that is not open,
+//! the first carries its messages, so it never makes a peer unavailable.
+//!
 //! # Invariants
 //!
 //! - Queues are bounded: a message is rejected if its link [is full](Link::is_full) or the message
@@ -20,6 +23,7 @@ use std::time::Duration;
 use gridkv_cluster::identity::{
     Credentials, Handshake, Hello, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
 };
+use gridkv_cluster::leader::slots::Lane;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Integrity, Kind};
@@ -163,7 +167,7 @@ impl Links {
         let local_address = self.hello.address;
         for member in members.iter().filter(|it| it.address != local_address) {
             for shard in ShardRange::owners(first, last, member.shard_count) {
-                self.dial(Target { node: Some(member.node()), address: member.address, shard });
+                self.dial(Target::member(member.node(), member.address, shard));
             }
         }
     }
@@ -289,7 +293,10 @@ impl Links {
         len: usize,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> bool {
-        let id = self.dial(to.into());
+        let mut id = self.dial(to.into());
+        if to.lane == Lane::Votes && !self.links[&id].is_open() {
+            id = self.dial(Target::member(to.node, to.address, to.shard));
+        }
         let link = self.links.get_mut(&id).expect("dial creates the link");
         if link.is_failing() || link.is_full() {
             return false;
@@ -580,7 +587,7 @@ impl Links {
         if let Some(node) = node {
             *self.closed_link_traffic.entry(node).or_default() += std::mem::take(&mut link.traffic);
         }
-        let target = link.target;
+        let (target, was_open) = (link.target, link.is_open());
         link.fail(now);
         self.unopened.insert(id);
         let Some(target) = target else {
@@ -593,7 +600,7 @@ impl Links {
             self.by_target.remove(&target);
             return Some(LinkChange::Closed(None));
         }
-        Some(LinkChange::Closed(node))
+        Some(LinkChange::Closed(node.filter(|_| was_open || target.lane == Lane::Data)))
     }
 
     /// Returns the latest problem with a dialled peer.

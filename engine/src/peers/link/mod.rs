@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::identity::Handshake;
+use gridkv_cluster::leader::slots::Lane;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::quorum::SlowStream;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
@@ -49,19 +50,25 @@ pub(crate) struct Target {
     pub(crate) address: SocketAddr,
     /// A shard of the peer, or [`gridkv_cluster::wire::preamble::CONTROL`].
     pub(crate) shard: u16,
+    pub(crate) lane: Lane,
 }
 
 impl Target {
     /// Targets the control core of whichever node is at `address`. Its messages are attributed to
     /// the identity it proves.
     pub(super) const fn any_node_at(address: SocketAddr) -> Self {
-        Self { node: None, address, shard: CONTROL }
+        Self { node: None, address, shard: CONTROL, lane: Lane::Data }
+    }
+
+    /// Targets a shard of a member, or its control core.
+    pub(crate) const fn member(node: NodeId, address: SocketAddr, shard: u16) -> Self {
+        Self { node: Some(node), address, shard, lane: Lane::Data }
     }
 }
 
 impl From<PeerShard> for Target {
     fn from(peer: PeerShard) -> Self {
-        Self { node: Some(peer.node), address: peer.address, shard: peer.shard }
+        Self { lane: peer.lane, ..Self::member(peer.node, peer.address, peer.shard) }
     }
 }
 
@@ -138,9 +145,9 @@ impl Link {
         }
     }
 
-    /// Returns the member that a dialled shard link leads to.
+    /// Returns the member that a dialled shard link leads to, unless the link is a lane for votes.
     pub(super) fn shard_peer(&self) -> Option<NodeId> {
-        self.target.filter(|target| target.shard != CONTROL)?.node
+        self.target.filter(|target| target.shard != CONTROL && target.lane == Lane::Data)?.node
     }
 
     pub(super) fn connection(&self) -> Option<ConnectionId> {

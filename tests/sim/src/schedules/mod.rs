@@ -35,6 +35,8 @@ const STEP_COUNT: usize = 1_500;
 const COLLECTION_PERIOD: u64 = 5;
 /// One in this many seeds runs a [job queue](queue) instead.
 const QUEUE_PERIOD: u64 = 10;
+/// From this seed of each range on, votes overtake other messages.
+pub(crate) const FIRST_CONGESTED_SEED: u64 = 1 << 17;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An action on a random node, with its greatest frequency per 1,000 steps.
@@ -102,6 +104,12 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     if has_backlog {
         actions.insert(0, (Cluster::use_backlog, 40));
         cluster.add_backlog();
+    }
+    if seed % (1 << 32) >= FIRST_CONGESTED_SEED {
+        actions.extend::<[Action; 2]>([
+            (Cluster::congest_link, 60),
+            (Cluster::reset_lane_for_votes, 10),
+        ]);
     }
     let required_count = REQUIRED_ACTION_COUNT + usize::from(has_backlog);
     for (index, (_, permille)) in actions.iter_mut().enumerate() {

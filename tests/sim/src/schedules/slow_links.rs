@@ -1,7 +1,7 @@
 //! Bursts of large requests on links with little bandwidth, without any fault.
 //!
 //! Every request must succeed, its value must cross each link about once, and the traffic must fall to
-//! idle afterwards.
+//! idle afterwards. Meanwhile, the short commands of other nodes must not wait behind plain writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -24,6 +24,12 @@ const BURST_BYTES: usize = 24 << 20;
 const BUFFER_BYTES: usize = 64 << 20;
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
 const IDLE_BYTES_MAX: usize = 100_000;
+/// The pause before each short command, and the time in which it must finish.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_TIME_MAX: Duration = Duration::from_millis(200);
+const PROBE_TAG: u64 = u64::MAX / 4;
+/// The bandwidth towards the other nodes, if only one is slow.
+const FAST_BYTES_PER_SECOND: usize = 125_000_000;
 
 /// The messages that one lane has yet to carry.
 #[derive(Default)]
@@ -38,6 +44,8 @@ struct Buffer {
 /// The lanes of a sender share its bandwidth equally.
 pub(super) struct Links {
     bytes_per_second: usize,
+    /// If set, only the lanes to this node are slow.
+    slow_node: Option<usize>,
     /// Has no empty buffer.
     buffers: BTreeMap<Lane, Buffer>,
     read_at: Instant,
@@ -67,11 +75,15 @@ impl Links {
         mut deliver: impl FnMut(Lane, (Now, Vec<u8>)),
     ) -> Vec<Lane> {
         let micros = now.saturating_since(std::mem::replace(&mut self.read_at, now)).as_micros();
-        let bytes = micros as usize * self.bytes_per_second / 1_000_000;
-        let (senders, mut slow): (Vec<_>, _) =
-            (self.buffers.keys().map(|it| it.0).collect(), Vec::new());
+        let bottleneck = |lane: &Lane| match self.slow_node {
+            Some(node) if node != lane.1 => (lane.0, FAST_BYTES_PER_SECOND),
+            _ => (lane.0, self.bytes_per_second),
+        };
+        let (used, mut slow) = (Vec::from_iter(self.buffers.keys().map(bottleneck)), Vec::new());
         self.buffers.retain(|lane, buffer| {
-            buffer.arrived_bytes += bytes / senders.iter().filter(|it| **it == lane.0).count();
+            let bytes = micros as usize * bottleneck(lane).1 / 1_000_000;
+            buffer.arrived_bytes +=
+                bytes / used.iter().filter(|it| **it == bottleneck(lane)).count();
             while buffer.messages.front().is_some_and(|it| it.1.len() <= buffer.arrived_bytes)
                 && let Some(message) = buffer.messages.pop_front()
             {
@@ -102,7 +114,9 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
     // The first comparison of the replicas would fetch the values that are in flight.
     cluster.run_until(cluster.now + QUIET_PERIOD, |_| false);
     let (buffers, read_at) = (BTreeMap::new(), cluster.now);
-    cluster.slow_links = Some(Links { bytes_per_second, buffers, read_at, sent_bytes: 0 });
+    let slow_node = (cluster.options.seed % 4 == 3).then_some(2);
+    cluster.slow_links =
+        Some(Links { bytes_per_second, slow_node, buffers, read_at, sent_bytes: 0 });
     let burst = Burst {
         command: ["SET", "SET", "APPEND", "RPUSH"][rng.usize(..4)],
         value_bytes: [20_000, 100_000, 500_000, 2_000_000, 6_000_000][rng.usize(..5)],
@@ -110,7 +124,7 @@ pub(super) fn run(cluster: &mut Cluster, rng: &mut Rng) -> Report {
         node_count: [1, 3][rng.usize(..2)],
         in_flight_max: [1, 20, 500][rng.usize(..3)],
     };
-    cluster.log(|| format!("{burst:?} at {bytes_per_second} bytes per second"));
+    cluster.log(|| format!("{burst:?} at {bytes_per_second} bytes per second to {slow_node:?}"));
     let count = cluster.run_burst(&burst, rng);
     // Each value reaches the two other replicas once, even if it travels to its leader first (D3).
     let needed = count * burst.value_bytes * (cluster.node_count() - 2);
@@ -138,8 +152,20 @@ impl Cluster {
         let (count, value) = (BURST_BYTES / burst.value_bytes, vec![7; burst.value_bytes]);
         let (mut started, mut finished, end) = (0, 0, self.now + Duration::from_secs(300));
         let is_read = matches!(burst.command, "GET" | "GETDEL" | "LPOP");
-        while finished < count {
+        // The other nodes replicate no values of such a burst, so their windows stay open.
+        let has_probes = burst.command == "SET" && burst.tag_count == 0 && burst.node_count == 1;
+        let (mut probe_at, mut is_probing) = (self.now + PROBE_INTERVAL, false);
+        while finished < count || is_probing {
             assert!(self.now < end, "{burst:?} never finishes");
+            if is_probing {
+                assert!(self.now < probe_at + PROBE_TIME_MAX, "a command waits behind {burst:?}");
+            } else if has_probes && self.now >= probe_at {
+                (probe_at, is_probing) = (self.now, true);
+                let key = format!("counter{}", rng.u8(..20));
+                self.drive(1, |core, _, _| {
+                    assert!(core.request(PROBE_TAG, &[b"INCR", key.as_bytes()], Level::Quorum));
+                });
+            }
             if started < count.min(finished + burst.in_flight_max) {
                 let tag = started.checked_rem(burst.tag_count).map(|it| format!("{{{it}}}"));
                 let key = format!("{}{started}", tag.unwrap_or_default());
@@ -156,7 +182,11 @@ impl Cluster {
                 let bytes_min = if is_read { burst.value_bytes } else { 1 };
                 let is_right = matches!(&reply.1, Completion::Command(Ok(it)) if it.len() > bytes_min && it[0] != b'-');
                 assert!(is_right, "a request of {burst:?} fails: {reply:?}");
-                finished += 1;
+                if reply.0 == PROBE_TAG {
+                    (probe_at, is_probing) = (self.now + PROBE_INTERVAL, false);
+                } else {
+                    finished += 1;
+                }
             }
         }
         count

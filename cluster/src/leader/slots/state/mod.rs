@@ -2,6 +2,7 @@
 //! buffers for requests in flight are shared among the active slots.
 
 mod answers;
+mod lanes;
 mod retired;
 mod table;
 
@@ -13,6 +14,8 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 pub(super) use self::answers::Answers;
+pub use self::lanes::Lane;
+pub(super) use self::lanes::Lanes;
 use self::retired::RetiredParts;
 use self::table::Table;
 use super::outbox::{Address, Outbox, Sender};

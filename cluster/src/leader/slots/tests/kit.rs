@@ -168,7 +168,7 @@ impl Trio {
         slots.outbox.release(|_| (!host.is_disk_stalled).then_some(true));
         while let Some((address, envelope)) = slots.outbox.pop() {
             let to = match address {
-                Address::Peer(node, _) => ids[&node],
+                Address::Peer(node, ..) => ids[&node],
                 Address::Link(link) => link as usize,
                 Address::Local | Address::AntiEntropy => from,
             };

@@ -5,7 +5,7 @@ pub(super) mod patience;
 use std::rc::Rc;
 
 use gridkv_cluster::leader::Message;
-use gridkv_cluster::leader::slots::Address;
+use gridkv_cluster::leader::slots::{Address, Lane};
 use gridkv_cluster::wire::VERSION_MISSED;
 use gridkv_cluster::wire::message::{NO_REPLY, Reply, ReplyKind, encode_key};
 use gridkv_cluster::{NodeId, Now, ShardRange, Version};
@@ -86,7 +86,10 @@ impl Replication {
             return self.traces.poll().map(ReplicationOutput::Span);
         };
         let (to, bytes) = match &output {
-            ReplicationOutput::PeerRequest { to, mutation, .. } => (*to, mutation.len()),
+            // The lane for votes has a limit of its own.
+            ReplicationOutput::PeerRequest { to, mutation, .. } if to.lane == Lane::Data => {
+                (*to, mutation.len())
+            }
             ReplicationOutput::PeerRequests { to, messages, .. } => (*to, messages.len()),
             _ => return Some(output),
         };
@@ -119,7 +122,7 @@ impl Replication {
             for shard in ShardRange::owners(first, last, member.shard_count) {
                 let slot = ShardRange::new(shard, member.shard_count).first().slot();
                 self.slots.outbox.push(
-                    Address::Peer(peer, shard),
+                    Address::Peer(peer, shard, Lane::Data),
                     slot.into(),
                     0,
                     &Message::Missed,

@@ -214,12 +214,12 @@ impl Replication {
                     self.local_replies.push_back((Reply::new(id, kind), None));
                 }
             }
-            Address::Peer(node, shard) => {
+            Address::Peer(node, shard, lane) => {
                 let Some(member) = self.state.as_ref().and_then(|it| it.topology.by_node(node))
                 else {
                     return;
                 };
-                let to = PeerShard { node, address: member.address, shard };
+                let to = PeerShard { node, address: member.address, shard, lane };
                 let request =
                     PeerRequest { id: ENVELOPE_ID, epoch: 0, kind: PeerRequestKind::Slots };
                 let mutation = Rc::new(mutation::encode(&carrier(&[], bytes)));
@@ -265,7 +265,7 @@ impl Replication {
                 if matches!(message, Message::Accepted)
                     && self.coordinator.absorb_vote(sender.node, id)
                 {
-                    self.slots.on_absorbed_vote(now.at, sender.node, id);
+                    self.slots.on_absorbed_vote(now.at, sender.node, slot, id);
                 } else {
                     entries.push((slot, id, message));
                 }
@@ -357,6 +357,7 @@ impl Replication {
         shards: &mut Shards,
         node: NodeId,
     ) {
+        self.slots.outbox.on_lost(node);
         for slot in self.slots.active() {
             self.handle_slot(now, shards, slot, Event::Lost(node));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::leader::Message;
+use gridkv_cluster::leader::{Message, slots};
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::state::ClusterState;
@@ -49,8 +49,11 @@ struct Node {
     due_at: Option<Instant>,
 }
 
-/// A sender, a receiver, and [`REQUESTS`] or [`REPLIES`].
-pub(super) type Lane = (usize, usize, usize);
+/// A sender, a receiver, [`REQUESTS`] or [`REPLIES`], and the connection.
+pub(super) type Lane = (usize, usize, usize, slots::Lane);
+
+/// Marks the ID of a link for votes.
+const VOTES_BIT: u32 = 1 << 7;
 
 pub(super) struct Cluster {
     pub(super) now: Instant,
@@ -65,6 +68,8 @@ pub(super) struct Cluster {
     /// If set, messages pass through these before they reach `lanes`.
     pub(super) slow_links: Option<slow_links::Links>,
     held: BTreeSet<(usize, usize)>,
+    /// Like `held`, for all messages except those in the lane for votes.
+    congested: BTreeSet<(usize, usize)>,
     lost: Vec<(usize, NodeId)>,
     loss_permille: u32,
     /// Read repair and catch-up hide many bugs, so some runs drop them.
@@ -118,6 +123,7 @@ impl Cluster {
             lanes: BTreeMap::new(),
             slow_links: None,
             held: BTreeSet::new(),
+            congested: BTreeSet::new(),
             lost: Vec::new(),
             loss_permille: [0, 0, 10, 50][rng.usize(..4)],
             drops_repairs: rng.u8(..4) > 0,
@@ -205,15 +211,21 @@ impl Cluster {
             }
             ReplicationOutput::PeerRequest { to, request, mutation } => {
                 message::push_request(request, &mutation, &mut body);
-                (node, usize::from(to.node.0) - 1, REQUESTS)
+                (node, usize::from(to.node.0) - 1, REQUESTS, to.lane)
             }
             ReplicationOutput::PeerReply { link, reply, record } => {
-                let (run, to) = (link.0 >> u8::BITS, usize::from(link.0 as u8));
+                let (run, to) = (link.0 >> u8::BITS, (link.0 % VOTES_BIT) as usize);
                 if u64::from(run) != self.nodes[to].run {
                     return;
                 }
                 message::push_reply(reply, record.as_deref().unwrap_or_default(), &mut body);
-                (node, to, REPLIES)
+                let is_for_votes = link.0 & VOTES_BIT != 0;
+                (
+                    node,
+                    to,
+                    REPLIES,
+                    if is_for_votes { slots::Lane::Votes } else { slots::Lane::Data },
+                )
             }
             ReplicationOutput::PeerRequests { .. } | ReplicationOutput::PeerReplies { .. } => {
                 unreachable!("batches are split")
@@ -248,8 +260,8 @@ impl Cluster {
         if let Some(links) = self.slow_links.as_mut().filter(|it| it.is_busy()) {
             wait_max = slow_links::READ_INTERVAL;
             let deliver = |lane, message| self.lanes.entry(lane).or_default().push_back(message);
-            for (from, to, _) in links.read(self.now, deliver) {
-                let link = self.link_of(from);
+            for (from, to, _, connection) in links.read(self.now, deliver) {
+                let link = self.link_of(from, connection);
                 self.drive(to, |core, now, _| core.on_slow_stream(now, node_id(from), link));
             }
         }
@@ -258,8 +270,7 @@ impl Cluster {
         {
             self.drive(node, |core, now, _| core.on_peer_lost(now, peer));
         }
-        let open: Vec<Lane> =
-            self.lanes.keys().copied().filter(|it| !self.held.contains(&(it.0, it.1))).collect();
+        let open: Vec<Lane> = self.lanes.keys().copied().filter(|it| !self.is_held(*it)).collect();
         let has_io = |node: &Node| node.disk.as_ref().is_some_and(|disk| !disk.is_idle());
         if let Some(lane) = self.rng.choice(open) {
             self.deliver(lane);
@@ -281,11 +292,17 @@ impl Cluster {
         }
     }
 
-    fn link_of(&self, sender: usize) -> LinkId {
-        LinkId((self.nodes[sender].run as u32) << u8::BITS | sender as u32)
+    fn is_held(&self, (from, to, _, connection): Lane) -> bool {
+        self.held.contains(&(from, to))
+            || (connection == slots::Lane::Data && self.congested.contains(&(from, to)))
     }
 
-    fn deliver(&mut self, lane @ (from, to, _): Lane) {
+    fn link_of(&self, sender: usize, connection: slots::Lane) -> LinkId {
+        let votes_bit = if connection == slots::Lane::Votes { VOTES_BIT } else { 0 };
+        LinkId((self.nodes[sender].run as u32) << u8::BITS | votes_bit | sender as u32)
+    }
+
+    fn deliver(&mut self, lane @ (from, to, _, connection): Lane) {
         let queue = self.lanes.get_mut(&lane).expect("the lane exists");
         let (sent, body) = queue.pop_front().expect("the lane has a message");
         if queue.is_empty() {
@@ -293,7 +310,7 @@ impl Cluster {
         }
         if self.topologies[self.nodes[to].known].0.by_node(node_id(from)).is_some() {
             self.log(|| format!("n{to} <- n{from} {}", trace::describe_messages(&body)));
-            let link = self.link_of(from);
+            let link = self.link_of(from, connection);
             self.drive(to, |core, now, _| {
                 core.on_messages(now, node_id(from), link, sent.wall, &body);
             });
@@ -302,7 +319,8 @@ impl Cluster {
 
     fn start(&mut self, node: usize) {
         self.log(|| format!("n{node} starts"));
-        self.lanes.retain(|(from, to, kind), _| *to != node && (*from != node || *kind == REPLIES));
+        self.lanes
+            .retain(|(from, to, kind, _), _| *to != node && (*from != node || *kind == REPLIES));
         let (host, mut seed) = (&mut self.nodes[node], self.rng.u64(..));
         // Short time slices would divide each large value into thousands of messages.
         while self.workload.replies.is_some() && Scarcity::from_seed(seed).step_work.is_some() {
@@ -486,6 +504,14 @@ impl Cluster {
         self.held.insert((node, peer));
     }
 
+    /// Delays all messages from a node to one peer, except that votes and their requests pass.
+    pub(super) fn congest_link(&mut self, node: usize) {
+        let peer = self.other_than(node);
+        self.congested.insert((node, peer));
+        let link = self.link_of(peer, slots::Lane::Data);
+        self.drive(node, |core, now, _| core.on_slow_stream(now, node_id(peer), link));
+    }
+
     /// Makes a node consider one peer unreachable.
     pub(super) fn suspect_peer(&mut self, node: usize) {
         let peer = self.other_than(node);
@@ -507,20 +533,29 @@ impl Cluster {
             self.held.extend([(node, peer), (peer, node)]);
             self.set_failing(peer, BTreeSet::from([node_id(node)]));
             if self.rng.bool() {
-                self.lanes.remove(&(node, peer, REQUESTS));
+                self.lanes.retain(|it, _| (it.0, it.1, it.2) != (node, peer, REQUESTS));
             }
         }
     }
 
     pub(super) fn heal(&mut self, _: usize) {
         self.held.clear();
+        self.congested.clear();
         (0..self.nodes.len()).for_each(|node| self.set_failing(node, BTreeSet::new()));
     }
 
     pub(super) fn reset_link(&mut self, node: usize) {
+        self.reset(node, slots::Lane::Data);
+    }
+
+    pub(super) fn reset_lane_for_votes(&mut self, node: usize) {
+        self.reset(node, slots::Lane::Votes);
+    }
+
+    fn reset(&mut self, node: usize, connection: slots::Lane) {
         let peer = self.other_than(node);
-        self.lanes.remove(&(node, peer, REQUESTS));
-        self.lanes.remove(&(peer, node, REPLIES));
+        self.lanes.remove(&(node, peer, REQUESTS, connection));
+        self.lanes.remove(&(peer, node, REPLIES, connection));
         self.drive(node, |core, now, _| core.on_peer_lost(now, node_id(peer)));
     }
 
@@ -577,7 +612,8 @@ impl Cluster {
 
     /// Lets leases, tenures and requests expire, and occasionally lets tombstones be collected.
     pub(super) fn let_time_pass(&mut self, _: usize) {
-        let millis = if self.held.is_empty() && self.rng.u8(..4) == 0 { 12_000 } else { 700 };
+        let is_connected = self.held.is_empty() && self.congested.is_empty();
+        let millis = if is_connected && self.rng.u8(..4) == 0 { 12_000 } else { 700 };
         let end = self.now + Duration::from_millis(self.rng.u64(..millis));
         self.run_until(end, |_| false);
     }
