@@ -1,7 +1,7 @@
 //! Records in the manifest the files that belong to no shard, so that their loss is noticed.
 //!
-//! The function libraries are identified by their digest. The restored users only have to exist, because an
-//! operator may edit them.
+//! The function libraries are identified by their digest. The restored users only must not be empty, because
+//! an operator may edit them.
 //!
 //! # Invariants
 //!
@@ -74,7 +74,12 @@ impl Directory {
             Err(reason) if reason.kind() == ErrorKind::NotFound => Vec::new(),
             Err(reason) => return Err(io("read", &functions)(reason)),
         };
-        Ok(NodeFiles { functions, has_users: users.try_exists().map_err(io("stat", &users))? })
+        let has_users = match std::fs::metadata(&users) {
+            Ok(metadata) => metadata.len() > 0,
+            Err(reason) if reason.kind() == ErrorKind::NotFound => false,
+            Err(reason) => return Err(io("stat", &users)(reason)),
+        };
+        Ok(NodeFiles { functions, has_users })
     }
 }
 
@@ -110,6 +115,10 @@ mod tests {
             open().record_node_files().unwrap();
             assert!(!is_lost());
         }
+        fs::write(&users, "restored").unwrap();
+        open().record_node_files().unwrap();
+        fs::write(&users, "").unwrap();
+        assert!(is_lost());
     }
 
     #[test]

@@ -234,8 +234,8 @@ impl Users {
         // Otherwise a restored user that has been deleted would return at the next start.
         let is_other = |it: &&Path| it.canonicalize().ok() != file.canonicalize().ok();
         let Some(restored) = self.files.existing_restored().filter(is_other) else { return Ok(()) };
-        // The file itself stays, because its absence would count as a loss.
-        replace(restored, ".new", Access::Inherited, b"")
+        // The file itself stays, because its absence would count as a loss. So would an empty one.
+        replace(restored, ".new", Access::Inherited, b"# ACL SAVE has moved these users.\n")
             .map_err(|error| format!("cannot write {}: {}", restored.display(), error.source))
     }
 }
