@@ -4,6 +4,7 @@
 #
 #   bench/features.sh [FEATURE..]    measures these, or all
 #   bench/features.sh --check        verifies the crate counts in engine/docs/use/embedding.md
+#   bench/features.sh --run          builds the first example with each feature alone, unoptimized, and runs it
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -14,7 +15,7 @@ cp "$root/engine/examples/quickstart.rs" "$place/src/main.rs"
 cd "$place"
 
 features=(embedded lsm node tls quic glommio scripts all)
-[ $# = 0 ] || [ "$1" = --check ] || features=("$@")
+[ $# = 0 ] || [[ $1 == --* ]] || features=("$@")
 for feature in "${features[@]}"; do
     # Cargo prunes the entries that this feature does not need.
     cp "$root/Cargo.lock" .
@@ -24,6 +25,9 @@ name = "embedder"
 edition = "2024"
 [dependencies]
 gridkv = { path = "$root/engine", default-features = false, features = ["$feature"] }
+[profile.dev]
+debug = false
+incremental = false
 [profile.release]
 strip = true
 [workspace]
@@ -35,6 +39,11 @@ END
             echo "features: engine/docs/use/embedding.md should list $crates crates for \`$feature\`" >&2
             exit 1
         }
+        continue
+    fi
+    if [ "${1:-}" = --run ]; then
+        CARGO_TARGET_DIR=target cargo run --quiet >/dev/null
+        echo "$feature: ok"
         continue
     fi
     rm -rf target

@@ -69,7 +69,7 @@ jobs:
             run: |
               cargo test --package gridkv-benches --benches
               cargo test --package gridkv-benches --bench stores -- --dir "$PWD/target/stores" --load --keys 1000 --duration 200ms --pairs 1
-              bench/features.sh
+              bench/features.sh --run
     steps:
       - uses: actions/checkout@v4
         with:
