@@ -4,8 +4,12 @@
 //! Each core keeps the writes that it has coordinated in its sync log, and records for each peer
 //! the first entry that the peer may have missed. Once the peer is reachable, all later entries for
 //! keys that it stores are resent, one batch at a time so that a returning node is not flooded.
+//!
+//! If the peer has only rejected certain entries, catch-up ends with the last of those. The later ones may
+//! still be queued on a slow link, which would carry them twice.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::NodeId;
@@ -39,6 +43,8 @@ pub struct PeerLag {
 struct PeerCatchUp {
     /// Sequence number at which the next batch starts; `None` if the peer is up to date.
     first_missed: Option<u64>,
+    /// The peer has missed no entry from this one on.
+    missed_end: u64,
     batch: Option<CatchUpBatch>,
     resume_at: Instant,
     lost_count: u64,
@@ -57,7 +63,7 @@ struct CatchUpBatch {
     next: u64,
     outstanding: usize,
     has_failed: bool,
-    /// True if the batch reaches the end of the log, so that the peer is up to date once it
+    /// True if the batch reaches the last missed entry, so that the peer is up to date once it
     /// confirms the batch.
     is_last: bool,
     /// The first entry that the peer has missed since the batch was read.
@@ -70,15 +76,26 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Records that a peer may have missed an entry.
+    /// Records that a peer may have missed an entry, and any later ones.
     pub(super) fn record_miss(&mut self, peer: NodeId, sequence: u64) {
-        let progress = self.peers.entry(peer).or_default();
+        self.record_rejection(peer, sequence..u64::MAX);
+    }
+
+    /// Records that a peer lacks these entries.
+    pub(super) fn record_rejection(&mut self, peer: NodeId, sequences: Range<u64>) {
+        let (progress, sequence) = (self.peers.entry(peer).or_default(), sequences.start);
+        progress.missed_end = progress.missed_end.max(sequences.end);
         probe!(progress.batch.is_some(), "mark during an excerpt");
         let first = match &mut progress.batch {
             Some(batch) => &mut batch.missed_since,
             None => &mut progress.first_missed,
         };
         *first = Some(first.map_or(sequence, |first| first.min(sequence)));
+    }
+
+    /// Returns the entry from which on the peer has missed none.
+    pub(super) fn missed_end(&self, peer: NodeId) -> u64 {
+        self.peers.get(&peer).map_or(0, |it| it.missed_end)
     }
 
     /// Drops the state of nodes that are no longer members, unless a batch is still in flight.
@@ -157,6 +174,9 @@ impl CatchUp {
             progress.first_missed = (!batch.is_last).then_some(batch.next);
         }
         progress.first_missed = progress.first_missed.into_iter().chain(batch.missed_since).min();
+        if progress.first_missed.is_none() {
+            progress.missed_end = 0;
+        }
     }
 
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {

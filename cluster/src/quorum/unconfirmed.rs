@@ -7,6 +7,7 @@
 //! has.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use crate::model::NodeId;
 use crate::model::time::Instant;
@@ -16,12 +17,12 @@ use crate::wire::message::RequestId;
 pub(super) const PER_PEER_MAX: usize = 8 << 10;
 
 /// A decided write that one peer has not confirmed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct PendingAck {
     /// The request that the peer will reply to.
     id: RequestId,
-    /// Sequence number of the write in the sync log.
-    sequence: u64,
+    /// Sequence numbers of its records in the sync log.
+    sequences: Range<u64>,
     deadline: Instant,
 }
 
@@ -40,11 +41,11 @@ impl UnconfirmedWrites {
         &mut self,
         peer: NodeId,
         id: RequestId,
-        sequence: u64,
+        sequences: Range<u64>,
         deadline: Instant,
     ) -> Option<u64> {
         let pending = self.peers.entry(peer).or_default();
-        let ack = PendingAck { id, sequence, deadline };
+        let ack = PendingAck { id, sequences, deadline };
         if pending.back().is_none_or(|last| last.id < id) {
             pending.push_back(ack);
         } else {
@@ -56,26 +57,26 @@ impl UnconfirmedWrites {
         }
         let oldest = pending.pop_front()?;
         assert_eq!(pending.len(), PER_PEER_MAX);
-        Some(oldest.sequence)
+        Some(oldest.sequences.start)
     }
 
-    /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
-    pub(super) fn remove(&mut self, peer: NodeId, id: RequestId) -> Option<u64> {
+    /// Handles a peer's reply. Returns the sequence numbers of the write that was waiting for it.
+    pub(super) fn remove(&mut self, peer: NodeId, id: RequestId) -> Option<Range<u64>> {
         let pending = self.peers.get_mut(&peer)?;
         if pending.front()?.id == id {
-            return Some(pending.pop_front()?.sequence);
+            return Some(pending.pop_front()?.sequences);
         }
         if pending.back()?.id < id {
             return None;
         }
         let position = search(pending, id).ok()?;
-        Some(pending.remove(position)?.sequence)
+        Some(pending.remove(position)?.sequences)
     }
 
     /// Drops the entries of a lost peer. Returns the first write that it may have missed.
     pub(super) fn remove_peer(&mut self, peer: NodeId) -> Option<u64> {
         let pending = self.peers.remove(&peer)?;
-        pending.iter().map(|write| write.sequence).min()
+        pending.iter().map(|write| write.sequences.start).min()
     }
 
     /// Postpones the deadline of each peer's first entry, before which no other expires.
@@ -92,7 +93,7 @@ impl UnconfirmedWrites {
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         self.peers.iter_mut().find_map(|(peer, pending)| {
             let is_expired = pending.front()?.deadline <= now;
-            if is_expired { Some((*peer, pending.pop_front()?.sequence)) } else { None }
+            if is_expired { Some((*peer, pending.pop_front()?.sequences.start)) } else { None }
         })
     }
 
@@ -127,10 +128,10 @@ mod tests {
     fn timeout_or_lost_peer_means_missed() {
         let mut unconfirmed = UnconfirmedWrites::default();
         for id in 1..=3 {
-            assert_eq!(unconfirmed.insert(PEER, id, 10 + id, at(id)), None);
+            assert_eq!(unconfirmed.insert(PEER, id, 10 + id..11 + id, at(id)), None);
         }
         assert_eq!(unconfirmed.next_deadline(), Some(at(1)));
-        assert_eq!(unconfirmed.remove(PEER, 1), Some(11));
+        assert_eq!(unconfirmed.remove(PEER, 1), Some(11..12));
         assert_eq!(unconfirmed.remove(PEER, 1), None, "once");
         assert_eq!(unconfirmed.pop_expired(at(1)), None);
         assert_eq!(unconfirmed.pop_expired(at(2)), Some((PEER, 12)));
@@ -144,20 +145,20 @@ mod tests {
     fn entries_are_added_and_removed_in_any_order() {
         let mut unconfirmed = UnconfirmedWrites::default();
         for id in [5, 2, 9, 7] {
-            assert_eq!(unconfirmed.insert(PEER, id, 10 + id, at(id)), None);
+            assert_eq!(unconfirmed.insert(PEER, id, 10 + id..11 + id, at(id)), None);
         }
         assert_eq!(unconfirmed.next_deadline(), Some(at(2)));
         let taken = [7, 3, 2, 9, 5].map(|id| unconfirmed.remove(PEER, id));
-        assert_eq!(taken, [Some(17), None, Some(12), Some(19), Some(15)]);
+        assert_eq!(taken, [Some(17..18), None, Some(12..13), Some(19..20), Some(15..16)]);
     }
 
     #[test]
     fn overflow_marks_the_oldest_as_missed() {
         let mut unconfirmed = UnconfirmedWrites::default();
         for id in 0..PER_PEER_MAX as u64 {
-            assert_eq!(unconfirmed.insert(PEER, id, id, at(1)), None);
+            assert_eq!(unconfirmed.insert(PEER, id, id..id + 1, at(1)), None);
         }
-        assert_eq!(unconfirmed.insert(PEER, 1 << 40, 1 << 40, at(1)), Some(0));
+        assert_eq!(unconfirmed.insert(PEER, 1 << 40, 1 << 40..1 << 41, at(1)), Some(0));
         assert_eq!(unconfirmed.count(), PER_PEER_MAX);
     }
 
@@ -167,7 +168,7 @@ mod tests {
     fn earliest_deadline_and_first_lost_write_count() {
         let mut unconfirmed = UnconfirmedWrites::default();
         for (peer, id, sequence, ms) in [(3, 1, 31, 5), (2, 2, 30, 7), (3, 3, 29, 9)] {
-            assert_eq!(unconfirmed.insert(NodeId(peer), id, sequence, at(ms)), None);
+            assert_eq!(unconfirmed.insert(NodeId(peer), id, sequence..sequence + 1, at(ms)), None);
         }
         assert_eq!(unconfirmed.count(), 3);
         assert_eq!(unconfirmed.next_deadline(), Some(at(5)));

@@ -52,8 +52,10 @@ impl Coordinator {
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };
         // The log has all writes of this core. The peer gets those for the keys that it stores.
-        let mut entries = Vec::new();
-        for entry in &slice.entries {
+        let (mut entries, end) = (Vec::new(), self.catch_up.missed_end(peer));
+        // After an overrun, the sequence numbers of the entries are unknown.
+        let extra_count = if slice.lost_count == 0 { slice.next.saturating_sub(end) } else { 0 };
+        for entry in &slice.entries[..slice.entries.len().saturating_sub(extra_count as usize)] {
             let slot = view.placement.token_key().slot(mutation::access_local(entry).key);
             let set = view.placement.replica_set(slot.first());
             if set.nodes().contains(&peer) {
@@ -61,8 +63,8 @@ impl Coordinator {
             }
         }
         let can_send = self.is_reachable(peer);
-        let slice_end =
-            SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
+        let is_last = slice.is_last || slice.next >= end;
+        let slice_end = SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last };
         self.catch_up.start_batch(now.at, peer, slice_end, entries.len());
         let deadline = now.at + self.config.request_timeout;
         for (entry, token, epoch) in entries {

@@ -7,6 +7,7 @@
 //! dropped without a repair. Catch-up or a later read then repairs the stale replicas.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use super::{Coordinator, CoordinatorOutput};
 use super::{OpState, Stats};
@@ -62,7 +63,7 @@ impl LateReads {
 }
 
 impl Coordinator {
-    /// Tracks the replicas of a decided write. A replica that does not have it counts as having
+    /// Tracks the replicas of a decided write, whose records end the sync log from `sequence` on. A replica that does not have it counts as having
     /// missed it, unless a request is outstanding and is confirmed in time.
     pub(super) fn track_unconfirmed(
         &mut self,
@@ -75,26 +76,27 @@ impl Coordinator {
         for (node, status) in &targets.nodes {
             let is_in_transit =
                 || self.flow.in_transit_until(*node, request_id, &self.config) > Some(now.at);
-            let missed = match status {
-                Status::Acked | Status::Superseded => None,
-                Status::Sent if deadline > now.at || is_in_transit() => {
-                    self.unconfirmed.insert(*node, request_id, sequence, deadline)
-                }
-                _ => Some(sequence),
-            };
+            let missed =
+                match status {
+                    Status::Acked | Status::Superseded => None,
+                    Status::Sent if deadline > now.at || is_in_transit() => self
+                        .unconfirmed
+                        .insert(*node, request_id, sequence..self.next_sequence, deadline),
+                    _ => Some(sequence),
+                };
             if let Some(missed) = missed {
                 self.catch_up.record_miss(*node, missed);
             }
         }
     }
 
-    /// Handles a late reply to the write at `sequence`. Any failure schedules catch-up.
+    /// Handles a late reply to the write at `sequences`. Any failure schedules catch-up.
     pub(super) fn on_late_write_reply(
         &mut self,
         now: Now,
         from: NodeId,
         reply: Reply,
-        sequence: u64,
+        sequences: Range<u64>,
     ) {
         match reply.kind {
             ReplyKind::Written { .. } => return,
@@ -102,7 +104,7 @@ impl Coordinator {
             ReplyKind::Preempted { by } => drop(self.on_preempted(now, by)),
             _ => {}
         }
-        self.catch_up.record_miss(from, sequence);
+        self.catch_up.record_rejection(from, sequences);
     }
 
     /// Removes a decided read. Repairs stale replicas, and retains the read while more replies may arrive.

@@ -136,8 +136,8 @@ impl Coordinator {
 
     /// Handles the response to a round that has already ended.
     pub fn on_late_response(&mut self, from: NodeId, id: RequestId, is_vote: bool) {
-        if let Some(sequence) = self.unconfirmed.remove(from, id).filter(|_| !is_vote) {
-            self.catch_up.record_miss(from, sequence);
+        if let Some(sequences) = self.unconfirmed.remove(from, id).filter(|_| !is_vote) {
+            self.catch_up.record_rejection(from, sequences);
         }
     }
 

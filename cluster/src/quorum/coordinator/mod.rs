@@ -456,8 +456,8 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let (id, attempt) = split_request_id(reply.id);
-        if let Some(sequence) = self.unconfirmed.remove(from, reply.id) {
-            self.on_late_write_reply(now, from, reply, sequence);
+        if let Some(sequences) = self.unconfirmed.remove(from, reply.id) {
+            self.on_late_write_reply(now, from, reply, sequences);
         } else {
             match self.ops.get_mut(id) {
                 Some(OpState::Write(_)) => self.on_write_reply(now, from, reply, mutation),

@@ -170,3 +170,19 @@ fn windows_shrink_while_they_drain_slowly() {
         assert_eq!(script.coordinator.is_window_full(), is_full);
     }
 }
+
+#[test]
+fn rejected_write_is_resent_alone() {
+    let mut script = Script::new(3);
+    let ids = [b"a", b"b", b"c"].map(|key| {
+        script.begin(key, Level::Quorum, write_op(key, b"v"));
+        script.reply_majority(WRITTEN, None);
+        script.last().id
+    });
+    script.reply_to(3, ids[1], ReplyKind::Refused { epoch: 0, reason: Reason::Failed }, None);
+    script.run_until_sent(PeerRequestKind::Repair);
+    script.assert_sent(PeerRequestKind::Repair, &[3]);
+    assert_eq!((script.last().record().key, script.coordinator.stats().hints_sent), (&b"b"[..], 1));
+    script.reply(3, WRITTEN, None);
+    assert_eq!(script.lag(3), None);
+}

@@ -5,7 +5,7 @@
 //! connects the control cores. Messages are batched into frames, which are sent before and after
 //! the stores advance. Replies return on the same link.
 //!
-//! Once a link has been slow, it gets a second one as its [lane](Lane) for votes. While that is not open,
+//! Once a link has been slow, it gets a second one as its [lane](Lane) for votes. While that is failing,
 //! the first carries its messages, so it never makes a peer unavailable.
 //!
 //! # Invariants
@@ -294,7 +294,7 @@ impl Links {
         write: impl FnOnce(&mut Vec<u8>),
     ) -> bool {
         let mut id = self.dial(to.into());
-        if to.lane == Lane::Votes && !self.links[&id].is_open() {
+        if to.lane == Lane::Votes && self.links[&id].is_failing() {
             id = self.dial(Target::member(to.node, to.address, to.shard));
         }
         let link = self.links.get_mut(&id).expect("dial creates the link");
@@ -587,7 +587,7 @@ impl Links {
         if let Some(node) = node {
             *self.closed_link_traffic.entry(node).or_default() += std::mem::take(&mut link.traffic);
         }
-        let (target, was_open) = (link.target, link.is_open());
+        let (target, was_in_use) = (link.target, !link.is_failing());
         link.fail(now);
         self.unopened.insert(id);
         let Some(target) = target else {
@@ -600,7 +600,7 @@ impl Links {
             self.by_target.remove(&target);
             return Some(LinkChange::Closed(None));
         }
-        Some(LinkChange::Closed(node.filter(|_| was_open || target.lane == Lane::Data)))
+        Some(LinkChange::Closed(node.filter(|_| was_in_use || target.lane == Lane::Data)))
     }
 
     /// Returns the latest problem with a dialled peer.
