@@ -63,8 +63,8 @@
 //!   have failed without that, it sends no command whose client has left.
 //! - **F7.** While a core has a backlog and most peers reply late, timeouts grow with that delay, and only
 //!   they or a lost link replace a leader. A delay that is due to an interruption does not count.
-//! - **F8.** On a slow link, the short requests of a leader or candidate take a [lane](slots::Lane) of their
-//!   own, unless they would overtake an earlier request of their slot.
+//! - **F8.** While a link has a backlog, the short requests of a leader or candidate take a [lane](slots::Lane)
+//!   of their own, unless they would overtake an earlier request of their slot.
 //!
 //! # Large batches
 //!

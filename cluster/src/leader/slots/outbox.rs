@@ -84,10 +84,10 @@ impl Outbox {
         SlotMessage { instance, id, message: *message }.pack(envelope);
     }
 
-    /// Adds the request of a leader or candidate, which may pass the backlog of a slow link (F8).
+    /// Adds the request of a leader or candidate, which may pass the backlog of its link (F8).
     pub(super) fn push_request(
         &mut self,
-        (to, is_link_slow): (Address, bool),
+        (to, has_backlog): (Address, bool),
         instance: Instance,
         id: u64,
         request: &Message<'_>,
@@ -96,7 +96,7 @@ impl Outbox {
         let start = envelope.len();
         SlotMessage { instance, id, message: *request }.pack(envelope);
         let bytes = envelope.len() - start;
-        if !Lanes::is_routine(is_link_slow, bytes)
+        if !Lanes::is_routine(has_backlog, bytes)
             && let Address::Peer(node, shard, _) = to
             && self.lanes.choose(node, (instance, id), request, bytes) == Lane::Votes
         {

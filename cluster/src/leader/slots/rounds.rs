@@ -150,7 +150,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let has_previous_batch = leader.is_serving && self.now.at >= leader.sends_deltas_from;
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
-            let link = (to, self.node.coordinator.is_link_slow(self.now.at, node));
+            let link = (to, self.node.coordinator.has_backlog(self.now.at, node));
             let mut send =
                 |message: &Message<'_>| self.slots.outbox.push_request(link, instance, id, message);
             if is_abridged {
@@ -170,7 +170,7 @@ impl<H: Host> SlotDriver<'_, H> {
         for &node in self.replicas.nodes() {
             if node != self.local && self.view.reachable.contains(&node) {
                 let to = Address::of_replica(self.view, node, self.slot);
-                let link = (to, self.node.coordinator.is_link_slow(self.now.at, node));
+                let link = (to, self.node.coordinator.has_backlog(self.now.at, node));
                 self.slots.outbox.push_request(link, self.instance(), 0, &Message::Commit(ballot));
             }
         }

@@ -45,6 +45,8 @@ const WINDOW_BYTES_PER_MILLISECOND: usize = 256 << 10;
 /// Links are congested if their full windows delay a mark by this much. Windows then shrink by the factor.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 const CONGESTION_FACTOR: usize = 4;
+/// Votes bypass this many unacknowledged bytes. At the start of a burst, a link is not yet known to be slow.
+const BACKLOG_BYTES_MIN: usize = 2 * MARK_BYTES;
 /// Older marks are merged, so that a silent peer costs bounded memory.
 const MARK_COUNT_MAX: usize = 1_024;
 /// A peer lags if another is ahead by this many marks, or by the second number if that link is slow too.
@@ -130,6 +132,8 @@ pub(super) struct Flow {
     pub(super) full_until: Option<Instant>,
     congested_until: Instant,
     saturated: Vec<NodeId>,
+    /// The peers that have a window with at least [`BACKLOG_BYTES_MIN`].
+    backlogged: Vec<NodeId>,
 }
 
 impl Flow {
@@ -228,6 +232,9 @@ impl Coordinator {
 
     pub(super) fn check_windows(&mut self, now: Instant) {
         self.find_saturated_peers(now);
+        let backlogs = self.flow.windows.iter().filter(|it| it.1.marked_bytes >= BACKLOG_BYTES_MIN);
+        self.flow.backlogged.clear();
+        self.flow.backlogged.extend(backlogs.map(|((node, _), _)| *node));
         let round_trip = self.skew.base_round_trip();
         let bytes_max = (self.base_window_bytes()
             + WINDOW_BYTES_PER_MILLISECOND * round_trip.as_millis() as usize)
@@ -321,6 +328,12 @@ impl Coordinator {
     /// Returns true if a link with `node` has been slow but alive within the last second.
     pub fn is_link_slow(&self, now: Instant, node: NodeId) -> bool {
         self.flow.moved_at.get(&node).is_some_and(|at| now < *at + MEMORY)
+    }
+
+    /// Returns true if a message for `node` would wait behind bulk data.
+    #[inline]
+    pub fn has_backlog(&self, now: Instant, node: NodeId) -> bool {
+        self.flow.backlogged.contains(&node) || self.is_link_slow(now, node)
     }
 
     /// Like [`Coordinator::is_link_slow`], for any peer.

@@ -77,6 +77,18 @@ fn windows_hold_requests_until_bytes_are_acknowledged() {
 }
 
 #[test]
+fn backlog_is_known_before_any_report() {
+    let mut script = Script::new(3);
+    let has_backlog =
+        |it: &Script| [2, 3].map(|node| it.coordinator.has_backlog(it.now().at, NodeId(node)));
+    let acknowledgement = fill(&mut script, 2);
+    assert_eq!(has_backlog(&script), [true, false]);
+    script.coordinator.on_reply(script.now(), NodeId(2), acknowledgement, None);
+    transfer(&mut script, 3, STEP);
+    assert_eq!(has_backlog(&script), [false, true]);
+}
+
+#[test]
 fn silent_or_lost_peer_holds_no_request() {
     for is_lost in [false, true] {
         let mut script = Script::new(3);

@@ -5,7 +5,7 @@
 //! connects the control cores. Messages are batched into frames, which are sent before and after
 //! the stores advance. Replies return on the same link.
 //!
-//! Once a link has been slow, it gets a second one as its [lane](Lane) for votes. While that is failing,
+//! Once a link has had a backlog, it gets a second one as its [lane](Lane) for votes. While that is failing,
 //! the first carries its messages, so it never makes a peer unavailable.
 //!
 //! # Invariants

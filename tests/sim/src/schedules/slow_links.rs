@@ -154,7 +154,7 @@ impl Cluster {
         let is_read = matches!(burst.command, "GET" | "GETDEL" | "LPOP");
         // The other nodes replicate no values of such a burst, so their windows stay open.
         let has_probes = burst.command == "SET" && burst.tag_count == 0 && burst.node_count == 1;
-        let (mut probe_at, mut is_probing) = (self.now + PROBE_INTERVAL, false);
+        let (mut probe_at, mut is_probing) = (self.now + PROBE_INTERVAL / 10, false);
         while finished < count || is_probing {
             assert!(self.now < end, "{burst:?} never finishes");
             if is_probing {

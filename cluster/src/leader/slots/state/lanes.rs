@@ -1,7 +1,7 @@
-//! Lets a leader's requests for votes pass the backlog of a slow link (F8).
+//! Lets a leader's requests for votes pass the backlog of a link (F8).
 //!
 //! Bytes that a connection has accepted cannot be overtaken, so those requests use a second connection, and
-//! the votes return on it. A fast link has no such backlog, and one connection needs fewer system calls.
+//! the votes return on it. Without a backlog they do not, because one connection needs fewer system calls.
 //!
 //! The protocol is safe in any order of delivery. The order within a slot is kept nonetheless, because a replica
 //! rejects a batch that a later one has overtaken, and must then be sent its records again.
@@ -19,9 +19,9 @@ const UNANSWERED_BYTES_MAX: usize = 32 << 10;
 /// One of the connections from a core to a shard of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Carries everything, unless the link is slow.
+    /// Carries everything, unless it has a backlog.
     Data,
-    /// Carries the short requests of leaders and candidates while the link is slow.
+    /// Carries the short requests of leaders and candidates past that backlog.
     Votes,
 }
 
@@ -48,8 +48,8 @@ pub(in crate::leader::slots) struct Lanes(BTreeMap<NodeId, Unanswered>);
 impl Lanes {
     /// Returns true if a request of this size takes the data lane, and need not be recorded.
     #[inline]
-    pub(in crate::leader::slots) const fn is_routine(is_link_slow: bool, bytes: usize) -> bool {
-        !is_link_slow && bytes <= REQUEST_BYTES_MAX
+    pub(in crate::leader::slots) const fn is_routine(has_backlog: bool, bytes: usize) -> bool {
+        !has_backlog && bytes <= REQUEST_BYTES_MAX
     }
 
     /// Chooses the lane of a request that is not routine. One with the ID 0 gets no response.
