@@ -87,8 +87,7 @@ done
 step "Porcupine and the microbenchmarks, briefly"
 cargo xtask histories --phase 1s
 cargo xtask histories --phase 1s --shared
-# `table` takes minutes without optimization.
-"${cargo_test[@]}" --bench={allocations,embedded,frames,group_commit,hit_rate,parser,signatures,sync_log}
+"${cargo_test[@]}" --bench={allocations,embedded,frames,group_commit,hit_rate,parser,signatures,sync_log,table}
 
 step "black-box tests"
 python3 tests/blackbox "$server"

@@ -25,14 +25,16 @@ use gridkv::storage::{Lookup, Record, Storage};
 use gridkv::{Mutation, Token};
 use hashbrown::HashTable;
 
-const KEY_COUNT: u64 = 1_000_000;
-const GET_COUNT: usize = 4_000_000;
+/// An unoptimized build only shows that the benchmark works, and would take an hour at the full size.
+const DIVISOR: u64 = if cfg!(debug_assertions) { 200 } else { 1 };
+const KEY_COUNT: u64 = 1_000_000 / DIVISOR;
+const GET_COUNT: usize = 4_000_000 / DIVISOR as usize;
 const ROUNDS: usize = 5;
 const BATCH_SIZE: usize = 16;
 /// Arguments that select the key set when the benchmark runs itself as a child process.
 const UNTAGGED: &str = "untagged";
 const TAGGED: &str = "tagged";
-const TAGGED_KEY_COUNT: u64 = 5_000_000;
+const TAGGED_KEY_COUNT: u64 = 5_000_000 / DIVISOR;
 const KEY_BYTES: usize = 16;
 const VALUE: [u8; 64] = [7; 64];
 
