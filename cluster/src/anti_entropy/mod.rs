@@ -38,6 +38,7 @@ mod pass;
 mod repair;
 mod rounds;
 mod section;
+mod slow_links;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -50,12 +51,13 @@ use fastrand::Rng;
 
 use self::dropped_writes::DroppedWrites;
 pub use self::pass::compare;
-use self::pass::{Pass, PassProgress};
+use self::pass::{Pass, PassProgress, transfer_time};
 use self::repair::Repair;
 pub use self::repair::{RepairFailure, RepairProgress};
 pub use self::rounds::GarbageStats;
 use self::rounds::Round;
 use self::section::{MergeState, Peer, Section, build_sections};
+use self::slow_links::SlowLinks;
 pub use self::stats::{PeerProgress, Stats};
 pub use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::mutation::{Archive, Mutation};
@@ -223,13 +225,14 @@ pub struct AntiEntropy {
     throttled_until: Instant,
     round: Round,
     dropped: DroppedWrites,
+    slow_links: SlowLinks,
     /// While set, a comparison is due if its last successful run started before this time.
     required_since: Option<Instant>,
     /// The most recent operator-requested repairs, newest first.
     repairs: VecDeque<Repair>,
     /// True once the first comparisons since startup have ended.
     has_caught_up: bool,
-    /// The bytes fetched before this core was cut off, until it has what it missed.
+    /// The bytes fetched before this core was cut off or fell behind, until it has what it missed.
     bytes_before_outage: Option<u64>,
     rng: Rng,
     stats: Stats,
@@ -254,6 +257,7 @@ impl AntiEntropy {
             throttled_until: Instant::ZERO,
             round: Round::default(),
             dropped: DroppedWrites::default(),
+            slow_links: SlowLinks::default(),
             required_since: None,
             repairs: VecDeque::new(),
             has_caught_up: false,
@@ -296,10 +300,16 @@ impl AntiEntropy {
             Some(pass) => Some(pass.deadline.min(self.throttled_until)),
             None => self.next_pass_at.map(|at| at.max(self.throttled_until)),
         };
-        [pass_at, self.report_at, self.round.check_at, self.dropped.due_at()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            pass_at,
+            self.report_at,
+            self.round.check_at,
+            self.dropped.due_at(),
+            self.slow_links.fed_until,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Handles a change of the topology or of the set of reachable members.
@@ -314,6 +324,7 @@ impl AntiEntropy {
         for node in previous.iter().flat_map(|it| it.reachable.difference(&view.reachable)) {
             let newer_than = arrival_horizon(Timestamp::from_wall(now.wall), self.config.drift_max);
             self.missed_since.entry(*node).or_insert(newer_than);
+            self.on_slow_peer_lost(now, *node);
         }
         let was_reachable =
             |node: &NodeId| previous.as_ref().is_some_and(|it| it.reachable.contains(node));
@@ -504,13 +515,9 @@ impl AntiEntropy {
         }
     }
 
-    /// Restarts the timeout of a comparison with a peer whose slow link has delivered bytes.
-    pub fn on_link_moved(&mut self, now: Instant, node: NodeId) {
-        self.pass.iter_mut().filter(|it| it.peer == node).for_each(|it| it.on_link_moved(now));
-    }
-
     /// Starts comparisons that are due and sends the next request.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
+        self.expire_feeding(now.at);
         self.fetch_dropped_writes(now.at, versions);
         loop {
             let next_at = self.next_pass_at.map(|at| at.max(self.throttled_until));
@@ -677,13 +684,6 @@ impl AntiEntropy {
         let reachable = peers.filter(|peer| view.is_responsive(peer.node));
         self.next_pass_at = reachable.map(|peer| peer.due_at).min();
     }
-}
-
-/// Returns the time needed to transfer a reply at `rate` bytes per second.
-#[expect(clippy::cast_precision_loss, reason = "an approximate duration is sufficient")]
-fn transfer_time(response: Option<&Mutation<'_>>, rate: u64) -> Duration {
-    let bytes = response.and_then(|it| it.value).map_or(0, <[u8]>::len);
-    Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }
 
 /// Returns `timestamp` minus the drift and a safety margin. All writes up to the result had arrived

@@ -19,6 +19,7 @@ use std::time::Duration;
 use super::Versions;
 use super::section::{Peer, Section};
 use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
+use crate::model::mutation::Mutation;
 use crate::model::time::Instant;
 use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
@@ -310,4 +311,11 @@ pub fn compare(
     } else {
         ComparisonReply::Subranges(subranges)
     })
+}
+
+/// Returns the time needed to transfer a reply at `rate` bytes per second.
+#[expect(clippy::cast_precision_loss, reason = "an approximate duration is sufficient")]
+pub(super) fn transfer_time(response: Option<&Mutation<'_>>, rate: u64) -> Duration {
+    let bytes = response.and_then(|it| it.value).map_or(0, <[u8]>::len);
+    Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }

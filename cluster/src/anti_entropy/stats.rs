@@ -69,16 +69,19 @@ impl AntiEntropy {
         self.stats.record_bytes >= BEHIND_BYTES_MIN && self.has_first_comparisons()
     }
 
-    /// Like [`AntiEntropy::is_catching_up`], but also for the writes that it missed while it was cut off.
+    /// Like [`AntiEntropy::is_catching_up`], but also for the writes that it missed while it was cut off,
+    /// or behind a slow link.
     pub fn is_behind(&self) -> bool {
         let has_missed_much = |before| self.stats.record_bytes >= before + BEHIND_BYTES_MIN;
-        self.is_catching_up() || self.bytes_before_outage.is_some_and(has_missed_much)
+        self.is_catching_up()
+            || self.slow_links.fed_until.is_some()
+            || self.bytes_before_outage.is_some_and(has_missed_much)
     }
 
     pub(super) fn track_outage(&mut self, view: &View) {
         if view.reachable.len() * 2 <= view.topology.members.len() {
             self.bytes_before_outage = self.has_caught_up.then_some(self.stats.record_bytes);
-        } else {
+        } else if self.dropped.due_at().is_none() {
             let mut peers = self.sections.iter().flat_map(|it| &it.peers);
             self.bytes_before_outage = self.bytes_before_outage.filter(|_| {
                 peers.any(|it| {

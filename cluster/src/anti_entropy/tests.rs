@@ -664,3 +664,22 @@ fn recovering_node_merges_heads_before_records() {
         assert_eq!((&cluster.replicas[&1], cluster.has_recovered), (&dataset(1), is_recovering));
     }
 }
+
+#[test]
+fn backlog_of_a_lost_peer_is_fetched_elsewhere() {
+    for is_slow in [false, true] {
+        let mut cluster = Cluster::new(topology(3, 3), &[dataset(10), dataset(10), dataset(10)]);
+        cluster.advance(RECONNECT_DELAY);
+        cluster.replicas.insert(2, dataset(20));
+        if is_slow {
+            cluster.local.on_link_moved(cluster.now.at, NodeId(3));
+            cluster.local.on_feeding(cluster.now.at);
+        }
+        assert_eq!(cluster.local.is_behind(), is_slow);
+        cluster.set_unreachable(&[3]);
+        cluster.advance(RECONNECT_DELAY);
+        assert_eq!(cluster.replicas[&1], dataset(if is_slow { 20 } else { 10 }));
+        cluster.advance(3 * RECONNECT_DELAY);
+        assert!(!cluster.local.is_behind());
+    }
+}

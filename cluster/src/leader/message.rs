@@ -496,6 +496,9 @@ pub enum Message<'a> {
     /// The receiver has missed writes, of any slots, that catch-up can no longer deliver. There is no
     /// response. Needs [`VERSION_MISSED`](crate::wire::VERSION_MISSED).
     Missed,
+    /// The sender's catch-up has yet to deliver writes that a slow link has not carried. It is repeated
+    /// meanwhile, and is otherwise like `Missed`.
+    Feeding,
 }
 
 /// A message in an envelope.

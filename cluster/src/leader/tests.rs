@@ -168,6 +168,7 @@ fn large_and_shared_messages() -> Vec<Message<'static>> {
             rest: b"end",
         }),
         Message::Missed,
+        Message::Feeding,
     ]
 }
 

@@ -18,6 +18,7 @@
 //! The link to a peer is *saturated* if it has a second of backlog that another peer has already received.
 //! Writes and batches that have a quorum without that peer are then not sent to it, and catch-up delivers
 //! them at its pace. Otherwise every request would wait behind that backlog when the faster peer fails.
+//! The peer is told of that, so nothing is withheld while the cluster uses an earlier protocol.
 //!
 //! # Invariants
 //!
@@ -32,6 +33,7 @@ use std::time::Duration;
 use super::leaders::LEADER_TIMEOUT;
 use super::{Config, Coordinator, request_id, split_request_id};
 use crate::quorum::OpId;
+use crate::wire::VERSION_MISSED;
 use crate::wire::message::{PeerRequest, PeerRequestKind, RequestId};
 use crate::{Instant, NodeId, probe};
 
@@ -59,6 +61,8 @@ const PACE_TIME_MIN: Duration = Duration::from_millis(100);
 const MEMORY: Duration = Duration::from_secs(1);
 /// If all windows are full, they count for this long. Silent links have usually failed by then.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// The interval at which a peer on a slow link is told that catch-up is still feeding it.
+const FEEDING_INTERVAL: Duration = Duration::from_millis(250);
 /// The time for which a request may be on slow links.
 pub const TRANSIT_MAX: Duration = Duration::from_secs(60);
 
@@ -132,6 +136,8 @@ pub(super) struct Flow {
     pub(super) full_until: Option<Instant>,
     congested_until: Instant,
     saturated: Vec<NodeId>,
+    /// When each peer is next told that it is being fed.
+    feeding_due_at: BTreeMap<NodeId, Instant>,
     /// The peers that have a window with at least [`BACKLOG_BYTES_MIN`].
     backlogged: Vec<NodeId>,
 }
@@ -211,6 +217,7 @@ impl Coordinator {
     pub(super) fn reset_flow(&mut self, now: Instant, node: NodeId) {
         self.flow.windows.retain(|(to, _), _| *to != node);
         self.flow.moved_at.remove(&node);
+        self.flow.feeding_due_at.remove(&node);
         self.check_windows(now);
     }
 
@@ -228,6 +235,16 @@ impl Coordinator {
         }
         self.check_windows(now);
         OpId(self.flow.periods[0])
+    }
+
+    /// Returns true if a peer whose slow link has moved should now be told that catch-up has writes for it.
+    pub fn poll_feeding(&mut self, now: Instant, node: NodeId) -> bool {
+        let due_at = self.flow.feeding_due_at.entry(node).or_default();
+        let is_due = *due_at <= now && self.catch_up.missed_end(node) == u64::MAX;
+        if is_due {
+            *due_at = now + FEEDING_INTERVAL;
+        }
+        is_due
     }
 
     pub(super) fn check_windows(&mut self, now: Instant) {
@@ -298,6 +315,7 @@ impl Coordinator {
         let windows = self.flow.windows.iter().filter(|&(&(node, _), window)| {
             window.pace.is_too_slow_for(window.marked_bytes)
                 && self.is_link_slow(now, node)
+                && self.view.as_ref().is_some_and(|it| it.topology.version >= VERSION_MISSED)
                 && self.is_overtaken(now, node, window)
         });
         self.flow.saturated = windows.map(|((node, _), _)| *node).collect();

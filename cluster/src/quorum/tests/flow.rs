@@ -151,6 +151,21 @@ fn saturated_peer_gets_writes_through_catch_up() {
 }
 
 #[test]
+fn saturated_peer_is_told_until_it_has_caught_up() {
+    let mut script = with_saturated_link();
+    let is_told = |it: &mut Script| it.coordinator.poll_feeding(it.now().at, NodeId(3));
+    assert!(!is_told(&mut script));
+    script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    script.reply_majority(WRITTEN, None);
+    assert_eq!([is_told(&mut script), is_told(&mut script)], [true, false]);
+    transfer(&mut script, 3, 3 * STEP);
+    assert!(is_told(&mut script));
+    script.reply(3, WRITTEN, None);
+    transfer(&mut script, 3, 3 * STEP);
+    assert!(!is_told(&mut script));
+}
+
+#[test]
 fn saturated_peer_gets_writes_that_need_it() {
     let faults: [fn(&mut Script); 3] = [
         |it| it.disconnect(2),
@@ -192,8 +207,8 @@ fn rejected_write_is_resent_alone() {
         script.last().id
     });
     script.reply_to(3, ids[1], ReplyKind::Refused { epoch: 0, reason: Reason::Failed }, None);
-    script.run_until_sent(PeerRequestKind::Repair);
-    script.assert_sent(PeerRequestKind::Repair, &[3]);
+    script.run_until_sent(Repair);
+    script.assert_sent(Repair, &[3]);
     assert_eq!((script.last().record().key, script.coordinator.stats().hints_sent), (&b"b"[..], 1));
     script.reply(3, WRITTEN, None);
     assert_eq!(script.lag(3), None);

@@ -72,7 +72,7 @@ impl Replication {
                     self.drain(now, shards);
                 }
                 Message::Reply(Reply { id: NO_REPLY, kind: ReplyKind::Clock }, _) => {
-                    self.on_link_moved(now, from);
+                    self.on_slow_link_reported(now, shards, from);
                 }
                 Message::Reply(reply, record) => {
                     self.prefetch_later_requests(reply);

@@ -83,7 +83,7 @@ impl Replication {
         self.anti_entropy.is_catching_up()
     }
 
-    /// Like [`Replication::is_catching_up`], but also after this core was cut off.
+    /// Like [`Replication::is_catching_up`], but also after this core was cut off, or behind a slow link.
     pub fn is_behind(&self) -> bool {
         self.anti_entropy.is_behind()
     }

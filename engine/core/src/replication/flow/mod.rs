@@ -112,22 +112,30 @@ impl Replication {
     pub(super) fn read_log(&mut self, now: Now, shards: &Shards, peer: NodeId, from: u64) {
         let slice = self.sync_reader.slice(from);
         self.coordinator.on_log_read(now, peer, &slice);
-        if slice.lost_count > 0
-            && self.coordinator.is_link_slow(now.at, peer)
-            && let Some(view) = self.coordinator.view()
+        if slice.lost_count > 0 && self.coordinator.is_link_slow(now.at, peer) {
+            self.notify(shards, (peer, Lane::Data), &Message::Missed);
+        }
+    }
+
+    /// Sends a message about catch-up to the shards of `peer` that overlap this core's.
+    fn notify(&mut self, shards: &Shards, (peer, lane): (NodeId, Lane), message: &Message<'_>) {
+        if let Some(view) = self.coordinator.view()
             && view.topology.version >= VERSION_MISSED
             && let Some((member, (first, last))) =
                 view.topology.by_node(peer).zip(shards.token_bounds())
         {
             for shard in ShardRange::owners(first, last, member.shard_count) {
                 let slot = ShardRange::new(shard, member.shard_count).first().slot();
-                self.slots.outbox.push(
-                    Address::Peer(peer, shard, Lane::Data),
-                    slot.into(),
-                    0,
-                    &Message::Missed,
-                );
+                self.slots.outbox.push(Address::Peer(peer, shard, lane), slot.into(), 0, message);
             }
+        }
+    }
+
+    /// Handles a peer's report that this core's bytes are arriving slowly.
+    pub(super) fn on_slow_link_reported(&mut self, now: Now, shards: &Shards, peer: NodeId) {
+        self.on_link_moved(now, peer);
+        if self.coordinator.poll_feeding(now.at, peer) {
+            self.notify(shards, (peer, Lane::Votes), &Message::Feeding);
         }
     }
 
@@ -139,7 +147,7 @@ impl Replication {
         self.send_reply(link, Reply::new(NO_REPLY, ReplyKind::Clock), None);
     }
 
-    pub(super) fn on_link_moved(&mut self, now: Now, peer: NodeId) {
+    fn on_link_moved(&mut self, now: Now, peer: NodeId) {
         let ahead = self.coordinator.on_link_moved(now.at, peer);
         self.slots.on_link_moved(now.at, peer, ahead);
         if self.coordinator.is_lagging(now.at, peer) {

@@ -306,8 +306,10 @@ impl Replication {
             }
             return;
         }
-        if *message == Message::Missed {
-            return self.anti_entropy.on_write_dropped(now);
+        match message {
+            Message::Missed => return self.anti_entropy.on_writes_missed(now),
+            Message::Feeding => return self.anti_entropy.on_feeding(now.at),
+            _ => {}
         }
         if self.coordinator.view().is_some() && shards.owns(slot.slot.first()) {
             self.handle_slot(now, shards, slot, Event::Message(sender, id, message));
