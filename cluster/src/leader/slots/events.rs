@@ -40,6 +40,8 @@ pub enum Event<'a> {
     Message(Sender, u64, &'a Message<'a>),
     /// Messages to or from this node were lost.
     Lost(NodeId),
+    /// Like `Lost`, only for the [lane](super::Lane) for votes. Follows [`Slots::on_votes_lost`].
+    VotesLost(NodeId),
     /// One of the [waits](super::Store::start_waits) has ended.
     Ready {
         /// True if it has ended with an error.
@@ -264,6 +266,13 @@ impl<R: Request> Slots<R> {
         self.answers.record(now, node, split_request_id(id).0);
     }
 
+    /// Leaves to catch-up the committed batches that were in a broken lane for votes.
+    pub fn on_votes_lost(&mut self, coordinator: &mut Coordinator, node: NodeId) {
+        for id in self.outbox.lanes.take_votes(node) {
+            coordinator.on_late_response(node, id, false);
+        }
+    }
+
     /// Records that a slow link with `node` has moved, for the requests after `ahead` (F5).
     pub fn on_link_moved(&mut self, now: Instant, node: NodeId, ahead: OpId) {
         self.answers.record(now, node, ahead);
@@ -369,6 +378,11 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.work.round.iter_mut().for_each(|round| round.votes.on_lost(node));
                 self.check_transfers(Some(node));
                 self.give_up_on(node);
+            }
+            Event::VotesLost(node) if self.slots.outbox.lanes.is_queued(node, self.instance()) => {}
+            Event::VotesLost(node) => {
+                self.work.round.iter_mut().for_each(|round| round.votes.on_lost(node));
+                self.send_round(true);
             }
             Event::Ready { has_failed } => {
                 self.work.disk.has_failed |= has_failed;

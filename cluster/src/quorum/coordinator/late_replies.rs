@@ -82,6 +82,10 @@ impl Coordinator {
                     Status::Sent if deadline > now.at || is_in_transit() => self
                         .unconfirmed
                         .insert(*node, request_id, sequence..self.next_sequence, deadline),
+                    Status::RetryPending(_) | Status::Refused(_) | Status::Preempted => {
+                        self.catch_up.record_rejection(*node, sequence..self.next_sequence);
+                        None
+                    }
                     _ => Some(sequence),
                 };
             if let Some(missed) = missed {

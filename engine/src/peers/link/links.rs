@@ -378,6 +378,8 @@ pub(super) enum LinkChange {
     Opened(LinkId),
     /// Requests sent on the link will get no reply. Has the member if it was a shard link.
     Closed(Option<NodeId>),
+    /// Like `Closed`, for the lane for votes to this member.
+    VotesLost(NodeId),
 }
 
 /// Connection setup, handshakes, failures and sending.
@@ -600,7 +602,10 @@ impl Links {
             self.by_target.remove(&target);
             return Some(LinkChange::Closed(None));
         }
-        Some(LinkChange::Closed(node.filter(|_| was_in_use || target.lane == Lane::Data)))
+        match target.lane {
+            Lane::Data => Some(LinkChange::Closed(node)),
+            Lane::Votes => node.filter(|_| was_in_use).map(LinkChange::VotesLost),
+        }
     }
 
     /// Returns the latest problem with a dialled peer.

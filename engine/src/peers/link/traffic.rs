@@ -85,6 +85,9 @@ impl PeerHost {
             Some(LinkChange::Closed(Some(node))) => {
                 self.drive_replication(now, |it, shards| it.on_lost(now, shards, node));
             }
+            Some(LinkChange::VotesLost(node)) => {
+                self.drive_replication(now, |it, shards| it.on_votes_lost(now, shards, node));
+            }
         }
         self.report_failing_links(now);
         self.parts().0.routing.is_due = true;

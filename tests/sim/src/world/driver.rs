@@ -334,6 +334,11 @@ impl Core {
         self.drain();
     }
 
+    pub(crate) fn on_votes_lost(&mut self, now: Now, node: NodeId) {
+        self.with_replication(|it, shards| it.on_votes_lost(now, shards, node));
+        self.drain();
+    }
+
     /// Handles a frame of messages. `remote` is the sender's wall clock time.
     pub(crate) fn on_messages(
         &mut self,

@@ -107,6 +107,22 @@ impl Lanes {
         }
     }
 
+    /// Returns true if the latest request of `instance` is known to be in the data lane.
+    pub(in crate::leader::slots) fn is_queued(&self, node: NodeId, instance: Instance) -> bool {
+        self.0
+            .get(&node)
+            .is_some_and(|it| it.data.contains_key(&(instance.is_shared, instance.slot)))
+    }
+
+    /// Forgets the requests in a lane for votes that has broken, and returns their IDs.
+    pub(in crate::leader::slots) fn take_votes(&mut self, node: NodeId) -> Vec<u64> {
+        let Some(Unanswered { data, votes, .. }) = self.0.remove(&node) else { return Vec::new() };
+        if !data.is_empty() {
+            self.0.insert(node, Unanswered { data, ..Unanswered::default() });
+        }
+        votes.into_iter().map(|it| it.0).collect()
+    }
+
     /// Forgets the requests for a peer that will not answer them.
     pub(in crate::leader::slots) fn on_lost(&mut self, node: NodeId) {
         self.0.remove(&node);
@@ -165,6 +181,15 @@ mod tests {
         assert_eq!(prepare(lanes, slot(2), 3), Lane::Votes);
         lanes.on_lost(PEER);
         assert_eq!(confirm(lanes, slot(1), 4, SHORT), Lane::Votes);
+    }
+
+    #[test]
+    fn broken_lane_loses_only_its_own_requests() {
+        let lanes = &mut Lanes::default();
+        confirm(lanes, slot(1), 1, LONG);
+        confirm(lanes, slot(2), 2, SHORT);
+        assert_eq!(lanes.take_votes(PEER), [2]);
+        assert_eq!([1, 2].map(|number| lanes.is_queued(PEER, slot(number))), [true, false]);
     }
 
     #[test]

@@ -365,6 +365,17 @@ impl Replication {
         }
     }
 
+    /// Handles the loss of a peer's [lane](gridkv_cluster::leader::slots::Lane) for votes. Its other
+    /// connections still deliver their requests, so those are not sent again.
+    pub fn on_votes_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
+        self.assert_drained();
+        self.slots.on_votes_lost(&mut self.coordinator, node);
+        for slot in self.slots.active() {
+            self.handle_slot(now, shards, slot, Event::VotesLost(node));
+        }
+        self.drain(now, shards);
+    }
+
     /// Handles a store ticket that has become ready. Returns true if a slot was waiting for it.
     pub(in crate::replication) fn resume_slot(
         &mut self,

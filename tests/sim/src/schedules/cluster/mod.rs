@@ -556,7 +556,10 @@ impl Cluster {
         let peer = self.other_than(node);
         self.lanes.remove(&(node, peer, REQUESTS, connection));
         self.lanes.remove(&(peer, node, REPLIES, connection));
-        self.drive(node, |core, now, _| core.on_peer_lost(now, node_id(peer)));
+        self.drive(node, |core, now, _| match connection {
+            slots::Lane::Data => core.on_peer_lost(now, node_id(peer)),
+            slots::Lane::Votes => core.on_votes_lost(now, node_id(peer)),
+        });
     }
 
     pub(super) fn restart(&mut self, node: usize) {
