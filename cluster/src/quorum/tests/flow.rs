@@ -151,7 +151,7 @@ fn saturated_peer_gets_writes_through_catch_up() {
 }
 
 #[test]
-fn saturated_peer_is_told_until_it_has_caught_up() {
+fn saturated_peer_is_told_during_its_catch_up() {
     let mut script = with_saturated_link();
     let is_told = |it: &mut Script| it.coordinator.poll_feeding(it.now().at, NodeId(3));
     assert!(!is_told(&mut script));

@@ -56,6 +56,7 @@ const ACTIONS: [Action; 12] = [
     (Cluster::change_members, 4),
     (Cluster::let_time_pass, 4),
 ];
+const CONGESTION: [Action; 2] = [(Cluster::congest_link, 60), (Cluster::reset_lane_for_votes, 10)];
 /// The first actions are part of every run. Each of the others is omitted from a third of the runs.
 const REQUIRED_ACTION_COUNT: usize = 3;
 
@@ -105,26 +106,13 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         actions.insert(0, (Cluster::use_backlog, 40));
         cluster.add_backlog();
     }
-    if seed % (1 << 32) >= FIRST_CONGESTED_SEED {
-        actions.extend::<[Action; 2]>([
-            (Cluster::congest_link, 60),
-            (Cluster::reset_lane_for_votes, 10),
-        ]);
-    }
+    actions.extend(CONGESTION.iter().filter(|_| seed % (1 << 32) >= FIRST_CONGESTED_SEED));
     let required_count = REQUIRED_ACTION_COUNT + usize::from(has_backlog);
     for (index, (_, permille)) in actions.iter_mut().enumerate() {
         let is_enabled = index < required_count || rng.u8(..3) > 0;
         *permille = if is_enabled { rng.u32(*permille / 4..=*permille) } else { 0 };
     }
-    for _ in 0..STEP_COUNT {
-        for &(action, permille) in &actions {
-            if rng.u32(..1_000) < permille {
-                let node = rng.usize(..cluster.node_count());
-                action(&mut cluster, node);
-            }
-        }
-        cluster.step();
-    }
+    run_steps(&mut cluster, &actions, rng);
     cluster.recover(RECOVERY_TIMEOUT);
     let mut report = Report::default();
     if has_collection {
@@ -148,6 +136,18 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         report.add(&format!("probe: {name}"), count);
     }
     RunSummary { hash: cluster.now.as_nanos(), report }
+}
+
+fn run_steps(cluster: &mut Cluster, actions: &[Action], rng: &mut Rng) {
+    for _ in 0..STEP_COUNT {
+        for &(action, permille) in actions {
+            if rng.u32(..1_000) < permille {
+                let node = rng.usize(..cluster.node_count());
+                action(cluster, node);
+            }
+        }
+        cluster.step();
+    }
 }
 
 /// Checks that a batch of runs has exercised the protocol.
