@@ -18,7 +18,7 @@
 //! The link to a peer is *saturated* if it has a second of backlog that another peer has already received.
 //! Writes and batches that have a quorum without that peer are then not sent to it, and catch-up delivers
 //! them at its pace. Otherwise every request would wait behind that backlog when the faster peer fails.
-//! The peer is told of that, so nothing is withheld while the cluster uses an earlier protocol.
+//! The peer must be told of that, so nothing is withheld before [`VERSION_MISSED`].
 //!
 //! # Invariants
 //!

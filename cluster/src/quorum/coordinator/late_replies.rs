@@ -63,8 +63,8 @@ impl LateReads {
 }
 
 impl Coordinator {
-    /// Tracks the replicas of a decided write, whose records end the sync log from `sequence` on. A replica that does not have it counts as having
-    /// missed it, unless a request is outstanding and is confirmed in time.
+    /// Tracks the replicas of a decided write, whose records end the sync log from `sequence` on. A replica
+    /// that does not have it counts as having missed it, unless an outstanding request is confirmed in time.
     pub(super) fn track_unconfirmed(
         &mut self,
         now: Now,
