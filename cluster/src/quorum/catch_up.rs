@@ -2,11 +2,9 @@
 //! peers return.
 //!
 //! Each core keeps the writes that it has coordinated in its sync log, and records for each peer
-//! the first entry that the peer may have missed. Once the peer is reachable, all later entries for
-//! keys that it stores are resent, one batch at a time so that a returning node is not flooded.
-//!
-//! If the peer has only rejected certain entries, catch-up ends with the last of those. The later ones may
-//! still be queued on a slow link, which would carry them twice.
+//! the first and the last entry that the peer may have missed. Once the peer is reachable, the entries in
+//! that range for keys that it stores are resent, one batch at a time so that a returning node is not
+//! flooded. Later entries may still be queued on a slow link, which must not carry them twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,6 +43,8 @@ struct PeerCatchUp {
     first_missed: Option<u64>,
     /// The peer has missed no entry from this one on.
     missed_end: u64,
+    /// True if some of the entries have not reached the peer, which therefore does not know of them.
+    has_undelivered: bool,
     batch: Option<CatchUpBatch>,
     resume_at: Instant,
     lost_count: u64,
@@ -76,9 +76,15 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Records that a peer may have missed an entry, and any later ones.
-    pub(super) fn record_miss(&mut self, peer: NodeId, sequence: u64) {
-        self.record_rejection(peer, sequence..u64::MAX);
+    /// Records that these entries may not have reached a peer.
+    pub(super) fn record_miss(&mut self, peer: NodeId, sequences: Range<u64>) {
+        self.record_rejection(peer, sequences);
+        self.peers.entry(peer).or_default().has_undelivered = true;
+    }
+
+    /// Returns true from a [miss](Self::record_miss) until the peer has caught up.
+    pub(super) fn has_undelivered(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|it| it.has_undelivered)
     }
 
     /// Records that a peer lacks these entries.
@@ -175,7 +181,7 @@ impl CatchUp {
         }
         progress.first_missed = progress.first_missed.into_iter().chain(batch.missed_since).min();
         if progress.first_missed.is_none() {
-            progress.missed_end = 0;
+            (progress.missed_end, progress.has_undelivered) = (0, false);
         }
     }
 
@@ -202,10 +208,10 @@ mod tests {
     #[test]
     fn write_missed_during_log_read_is_remembered() {
         let (mut catch_up, now) = (CatchUp::default(), Instant::ZERO);
-        catch_up.record_miss(PEER, 5);
+        catch_up.record_miss(PEER, 5..6);
         assert_eq!(catch_up.next_due(now, |_| true), Some((PEER, 5)));
         catch_up.start_read(now, PEER, 5);
-        catch_up.record_miss(PEER, 9);
+        catch_up.record_miss(PEER, 9..10);
         catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
         for _ in 0..3 {
             catch_up.on_reply(now, PEER, true);
@@ -231,14 +237,14 @@ mod tests {
     fn catch_up_starts_at_earliest_missed_entry() {
         let mut catch_up = CatchUp::default();
         for sequence in [7, 5, 9] {
-            catch_up.record_miss(PEER, sequence);
+            catch_up.record_miss(PEER, sequence..sequence + 1);
         }
         assert_eq!(first_missed(&catch_up, PEER), Some(5));
         send_batch(&mut catch_up, true, 1);
         assert_eq!(catch_up.next_due(Instant::ZERO, |_| true), None, "one batch at a time");
         assert_eq!(catch_up.resume_at(|_| true), None);
         for sequence in [14, 12, 13] {
-            catch_up.record_miss(PEER, sequence);
+            catch_up.record_miss(PEER, sequence..sequence + 1);
         }
         catch_up.on_reply(Instant::ZERO, PEER, true);
         assert_eq!(first_missed(&catch_up, PEER), Some(12));
@@ -247,7 +253,7 @@ mod tests {
     #[test]
     fn catch_up_sends_batches_until_log_end() {
         let mut catch_up = CatchUp::default();
-        catch_up.record_miss(PEER, 5);
+        catch_up.record_miss(PEER, 5..6);
         send_batch(&mut catch_up, false, 2);
         catch_up.on_reply(Instant::ZERO, PEER, true);
         assert_eq!(first_missed(&catch_up, PEER), Some(5), "one entry is unconfirmed");
@@ -267,7 +273,7 @@ mod tests {
     fn unconfirmed_batch_is_sent_again() {
         for confirmed in [[true, false], [false, true], [false, false]] {
             let mut catch_up = CatchUp::default();
-            catch_up.record_miss(PEER, 5);
+            catch_up.record_miss(PEER, 5..6);
             send_batch(&mut catch_up, true, 2);
             for is_confirmed in confirmed {
                 catch_up.on_reply(Instant::ZERO, PEER, is_confirmed);
@@ -284,8 +290,8 @@ mod tests {
     #[test]
     fn absent_peer_delays_no_other_catch_up() {
         let mut catch_up = CatchUp::default();
-        catch_up.record_miss(PEER, 5);
-        catch_up.record_miss(OTHER, 6);
+        catch_up.record_miss(PEER, 5..6);
+        catch_up.record_miss(OTHER, 6..7);
         assert_eq!(catch_up.next_due(Instant::ZERO, |peer| peer == OTHER), Some((OTHER, 6)));
         assert_eq!(catch_up.next_due(Instant::ZERO, |_| false), None);
         assert_eq!(catch_up.resume_at(|_| false), None, "an unreachable peer needs no timer");
@@ -296,7 +302,7 @@ mod tests {
     fn overwritten_entries_count_for_all_peers() {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
-            catch_up.record_miss(peer, 5);
+            catch_up.record_miss(peer, 5..6);
             let end = SliceEnd { next: 9, lost_count, is_last: false };
             catch_up.start_batch(Instant::ZERO, peer, end, 0);
         }

@@ -2,7 +2,7 @@
 //! a write can be released as soon as it is decided and a slow replica delays nothing.
 //!
 //! A write counts as missed if it is not confirmed by its deadline or if its peer is lost. Catch-up
-//! for the peer then starts from that write. When a peer has too many entries, the oldest also
+//! then resends that write. When a peer has too many entries, the oldest also
 //! counts as missed. False positives are harmless, because a peer ignores writes that it already
 //! has.
 
@@ -35,7 +35,7 @@ pub(super) struct UnconfirmedWrites {
 
 impl UnconfirmedWrites {
     /// Registers an expected reply. If the peer has too many unconfirmed writes, evicts the oldest
-    /// and returns its sequence number, which the caller must record as missed.
+    /// and returns its sequence numbers, which the caller must record as missed.
     #[must_use]
     pub(super) fn insert(
         &mut self,
@@ -43,7 +43,7 @@ impl UnconfirmedWrites {
         id: RequestId,
         sequences: Range<u64>,
         deadline: Instant,
-    ) -> Option<u64> {
+    ) -> Option<Range<u64>> {
         let pending = self.peers.entry(peer).or_default();
         let ack = PendingAck { id, sequences, deadline };
         if pending.back().is_none_or(|last| last.id < id) {
@@ -57,7 +57,7 @@ impl UnconfirmedWrites {
         }
         let oldest = pending.pop_front()?;
         assert_eq!(pending.len(), PER_PEER_MAX);
-        Some(oldest.sequences.start)
+        Some(oldest.sequences)
     }
 
     /// Handles a peer's reply. Returns the sequence numbers of the write that was waiting for it.
@@ -73,10 +73,10 @@ impl UnconfirmedWrites {
         Some(pending.remove(position)?.sequences)
     }
 
-    /// Drops the entries of a lost peer. Returns the first write that it may have missed.
-    pub(super) fn remove_peer(&mut self, peer: NodeId) -> Option<u64> {
-        let pending = self.peers.remove(&peer)?;
-        pending.iter().map(|write| write.sequences.start).min()
+    /// Drops the entries of a lost peer. Returns the range of writes that it may have missed.
+    pub(super) fn remove_peer(&mut self, peer: NodeId) -> Option<Range<u64>> {
+        let ranges = self.peers.remove(&peer)?.into_iter().map(|write| write.sequences);
+        ranges.reduce(|all, next| all.start.min(next.start)..all.end.max(next.end))
     }
 
     /// Postpones the deadline of each peer's first entry, before which no other expires.
@@ -88,12 +88,12 @@ impl UnconfirmedWrites {
         }
     }
 
-    /// Removes one entry whose deadline has passed, and returns its peer and sequence number.
+    /// Removes one entry whose deadline has passed, and returns its peer and sequence numbers.
     /// Request IDs follow start order, so the first entries have about the earliest deadlines.
-    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, u64)> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, Range<u64>)> {
         self.peers.iter_mut().find_map(|(peer, pending)| {
             let is_expired = pending.front()?.deadline <= now;
-            if is_expired { Some((*peer, pending.pop_front()?.sequences.start)) } else { None }
+            if is_expired { Some((*peer, pending.pop_front()?.sequences)) } else { None }
         })
     }
 
@@ -134,9 +134,9 @@ mod tests {
         assert_eq!(unconfirmed.remove(PEER, 1), Some(11..12));
         assert_eq!(unconfirmed.remove(PEER, 1), None, "once");
         assert_eq!(unconfirmed.pop_expired(at(1)), None);
-        assert_eq!(unconfirmed.pop_expired(at(2)), Some((PEER, 12)));
+        assert_eq!(unconfirmed.pop_expired(at(2)), Some((PEER, 12..13)));
         assert_eq!(unconfirmed.remove_peer(NodeId(3)), None);
-        assert_eq!(unconfirmed.remove_peer(PEER), Some(13));
+        assert_eq!(unconfirmed.remove_peer(PEER), Some(13..14));
         assert_eq!(unconfirmed.remove(PEER, 3), None, "it was abandoned");
         assert_eq!(unconfirmed.next_deadline(), None);
     }
@@ -158,12 +158,11 @@ mod tests {
         for id in 0..PER_PEER_MAX as u64 {
             assert_eq!(unconfirmed.insert(PEER, id, id..id + 1, at(1)), None);
         }
-        assert_eq!(unconfirmed.insert(PEER, 1 << 40, 1 << 40..1 << 41, at(1)), Some(0));
+        assert_eq!(unconfirmed.insert(PEER, 1 << 40, 1 << 40..1 << 41, at(1)), Some(0..1));
         assert_eq!(unconfirmed.count(), PER_PEER_MAX);
     }
 
-    /// The timer uses the earliest deadline of all peers, and a lost peer reports its earliest
-    /// write.
+    /// The timer uses the earliest deadline of all peers, and a lost peer reports all its writes.
     #[test]
     fn earliest_deadline_and_first_lost_write_count() {
         let mut unconfirmed = UnconfirmedWrites::default();
@@ -173,9 +172,9 @@ mod tests {
         assert_eq!(unconfirmed.count(), 3);
         assert_eq!(unconfirmed.next_deadline(), Some(at(5)));
         assert_eq!(unconfirmed.pop_expired(at(4)), None);
-        assert_eq!(unconfirmed.remove_peer(NodeId(3)), Some(29), "the lowest sequence number");
+        assert_eq!(unconfirmed.remove_peer(NodeId(3)), Some(29..32));
         assert_eq!(unconfirmed.next_deadline(), Some(at(7)));
-        assert_eq!(unconfirmed.pop_expired(at(8)), Some((NodeId(2), 30)));
+        assert_eq!(unconfirmed.pop_expired(at(8)), Some((NodeId(2), 30..31)));
         assert_eq!(unconfirmed.pop_expired(at(99)), None);
         assert_eq!(unconfirmed.count(), 0);
     }

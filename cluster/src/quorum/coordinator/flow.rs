@@ -240,7 +240,7 @@ impl Coordinator {
     /// Returns true if a peer whose slow link has moved should now be told that catch-up has writes for it.
     pub fn poll_feeding(&mut self, now: Instant, node: NodeId) -> bool {
         let due_at = self.flow.feeding_due_at.entry(node).or_default();
-        let is_due = *due_at <= now && self.catch_up.missed_end(node) == u64::MAX;
+        let is_due = *due_at <= now && self.catch_up.has_undelivered(node);
         if is_due {
             *due_at = now + FEEDING_INTERVAL;
         }

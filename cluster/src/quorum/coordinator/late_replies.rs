@@ -86,7 +86,7 @@ impl Coordinator {
                         self.catch_up.record_rejection(*node, sequence..self.next_sequence);
                         None
                     }
-                    _ => Some(sequence),
+                    _ => Some(sequence..self.next_sequence),
                 };
             if let Some(missed) = missed {
                 self.catch_up.record_miss(*node, missed);

@@ -498,8 +498,8 @@ impl Coordinator {
             self.check_windows(now.at);
         }
         self.unconfirmed.extend(|peer, id| self.flow.in_transit_until(peer, id, &self.config));
-        while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
-            self.catch_up.record_miss(peer, sequence);
+        while let Some((peer, sequences)) = self.unconfirmed.pop_expired(now.at) {
+            self.catch_up.record_miss(peer, sequences);
         }
         self.late_reads.expire(now.at);
         self.start_due_catch_up(now);

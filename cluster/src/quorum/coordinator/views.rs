@@ -183,8 +183,8 @@ impl Coordinator {
                 _ => {}
             }
         }
-        if let Some(sequence) = self.unconfirmed.remove_peer(node) {
-            self.catch_up.record_miss(node, sequence);
+        if let Some(sequences) = self.unconfirmed.remove_peer(node) {
+            self.catch_up.record_miss(node, sequences);
         }
     }
 }

@@ -213,3 +213,15 @@ fn rejected_write_is_resent_alone() {
     script.reply(3, WRITTEN, None);
     assert_eq!(script.lag(3), None);
 }
+
+#[test]
+fn unconfirmed_write_is_resent_alone() {
+    let mut script = Script::new(3);
+    for key in [b"a", b"b"] {
+        script.begin(key, Level::Quorum, write_op(key, b"v"));
+        script.reply_majority(WRITTEN, None);
+        script.run_for(STEP);
+    }
+    script.run_until_sent(Repair);
+    assert_eq!((script.last().record().key, script.coordinator.stats().hints_sent), (&b"a"[..], 1));
+}
