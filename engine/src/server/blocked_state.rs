@@ -47,6 +47,8 @@ pub(super) struct Blocked {
     pub(super) deadline: Option<Instant>,
     pub(super) ticket: Option<Ticket>,
     pub(super) is_muted: bool,
+    /// The version of the user table that has permitted the command.
+    pub(super) users_version: u64,
     /// Accounts for the memory of a command that waits.
     pub(super) charge: ClientCharge,
 }

@@ -55,8 +55,35 @@ fn resumed_member_serves_no_deleted_user() {
     }
     cluster.members[2].resume();
     assert_eq!(clients.each_mut().map(Client::reply_text), [REMOVED; 5]);
-    // The length of the list is undefined: an attempt to pop may have been sent before the pause.
     check_replies(&mut admin, "ACL USERS => default; GET k => -");
+}
+
+#[test]
+#[ignore = "slow"]
+fn pop_in_flight_serves_no_deleted_user() {
+    let mut cluster = start();
+    let mut clients = [(); 12].map(|()| log_in(&mut cluster.members[2]));
+    // Without a majority, the attempts to pop stay in flight.
+    cluster.members[..2].iter_mut().for_each(Member::pause);
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.send_raw(
+            &[encode_line("PING"), encode_line(&format!("BLPOP jobs{index} 0"))].concat(),
+        );
+        assert_eq!(client.reply_text(), "PONG");
+    }
+    cluster.members[2].pause();
+    cluster.members[..2].iter_mut().for_each(Member::resume);
+    let mut admin = cluster.members[0].connect();
+    check_replies(&mut admin, "ACL DELUSER old => 1");
+    for index in 0..clients.len() {
+        check_replies(&mut admin, &format!("RPUSH jobs{index} a => 1"));
+    }
+    cluster.members[2].resume();
+    for (index, client) in clients.iter_mut().enumerate() {
+        assert_eq!(client.reply_text(), REMOVED);
+        assert_eq!(client.read_to_end().0, b"");
+        wait_for("the element is back", || admin.cmd_text(&format!("LLEN jobs{index}")) == "1");
+    }
 }
 
 #[test]

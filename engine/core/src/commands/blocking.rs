@@ -192,6 +192,25 @@ impl BlockingCommand {
         }
     }
 
+    /// Reports that the client may no longer run the command. No further attempt starts, and the reply
+    /// is `error`, or empty. The result of the last attempt is withheld, and [put back](Self::put_back).
+    /// Call this before each poll from then on.
+    pub fn revoke(&mut self, error: Option<&str>) {
+        self.interruption = Some(error.map_or_else(Vec::new, encode_error));
+        self.put_back();
+        match &mut self.state {
+            State::Ready => self.state = State::Waiting,
+            // The attempt may have had an effect, which an error would deny.
+            State::Complete(reply) => reply.clear(),
+            _ => {}
+        }
+    }
+
+    /// Returns true if the next action is to reply with the result of an attempt.
+    pub const fn has_result(&self) -> bool {
+        matches!(&self.state, State::Complete(reply) if !reply.is_empty())
+    }
+
     /// Returns true if the request in flight is that of [`Action::PutBack`].
     pub fn is_putting_back(&self) -> bool {
         self.state == State::PuttingBack
@@ -369,6 +388,7 @@ mod tests {
             Some(&TokenKey::new([7; 16])),
         )
         .unwrap();
+        let mut is_revoked = false;
         for (input, expected) in steps {
             match *input {
                 "" => {}
@@ -376,11 +396,15 @@ mod tests {
                 "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
                 "wake" => blocking.wake(),
                 "timeout" => blocking.interrupt(None),
+                "revoke" => is_revoked = true,
                 reply => {
                     let late = reply.strip_prefix("late ");
                     blocking.on_reply(late.unwrap_or(reply).replace('|', "\r\n").as_bytes());
                     late.into_iter().for_each(|_| blocking.put_back());
                 }
+            }
+            if is_revoked {
+                blocking.revoke(Some("NOPERM"));
             }
             let action = std::iter::from_fn(|| blocking.poll())
                 .find(|it| !matches!(it, Action::Empty | Action::Retry));
@@ -433,6 +457,15 @@ mod tests {
         }
         check("BRPOPLPUSH a a 0", &[("", "BRPOPLPUSH a a 0"), ("late $1|a|", "$1|a|")]);
         check(POP, &[("", POP), ("late -UNKNOWN|", "-UNKNOWN|")]);
+    }
+
+    #[test]
+    fn revoked_command_returns_no_element() {
+        const MOVE: &str = "BRPOPLPUSH a a 0";
+        check(POP, &[("", POP), ("revoke", ""), ("*2|$1|a|$1|x|", "LPUSH a x"), (":1|", "")]);
+        check(MOVE, &[("", MOVE), ("revoke", ""), ("$1|x|", "")]);
+        check(POP, &[("", POP), ("revoke", ""), ("*-1|", "-NOPERM|")]);
+        check(POP, &[("pause", ""), ("revoke", "-NOPERM|")]);
     }
 
     #[test]

@@ -3,6 +3,9 @@
 //! The command starts when all earlier replies are complete, and later requests wait for it. It has
 //! no slot in the reply queue, so that messages and invalidations still reach the client. The socket
 //! is read while the client waits, because a client that has disconnected must not take an element.
+//!
+//! An attempt may run long after it was sent. The permissions are therefore checked again before its
+//! result is delivered, and a member first waits for its [lease](gridkv_cluster::user_lease).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,6 +69,7 @@ impl Session {
             deadline,
             ticket,
             is_muted,
+            users_version: self.client.users_version,
             charge,
         };
         self.blocked = Some(Box::new(blocked));
@@ -73,28 +77,53 @@ impl Session {
         self.advance_blocked(state);
     }
 
+    /// Tells the command whether its client is still there, and may still run it.
+    fn report_client(&mut self, state: &ServerState, blocked: &mut Blocked) {
+        let (command, users) = (&mut blocked.command, &state.shared.users);
+        if users.version() != blocked.users_version {
+            if let Some(user) = users.refresh(&self.client.user) {
+                let (request, args) = command.request();
+                if let Err(denial) = user.check(request, &args) {
+                    command.revoke(Some(&denial.failure(&user).to_string()));
+                }
+            } else {
+                command.revoke(None);
+            }
+            if self.phase == Phase::Serving {
+                self.refresh_user(state);
+            }
+        }
+        let is_closing = self.is_eof || self.phase != Phase::Serving;
+        command.pause_if(|command| {
+            let is_paused = state.client_pause.is_some_and(|it| it.delays(command));
+            !is_closing && (state.awaits_users || is_paused)
+        });
+        if is_closing {
+            // Libraries reconnect after a closed connection, but treat an error reply as fatal.
+            command.cancel();
+        }
+        let is_late = state.now >= blocked.arrived_at + LATE_REPLY_MIN;
+        if state.is_replicated() && (self.is_detached || (self.is_eof && is_late)) {
+            command.put_back();
+        }
+    }
+
     /// Executes the actions of the blocking command, if there is one.
     fn advance_blocked(&mut self, state: &mut ServerState) {
         let Some(mut blocked) = self.blocked.take() else { return };
-        let is_closing = self.is_eof || self.phase != Phase::Serving;
-        let pause = state.client_pause.filter(|_| !is_closing);
-        let awaits_users = state.awaits_users && !is_closing;
-        blocked
-            .command
-            .pause_if(|command| awaits_users || pause.is_some_and(|it| it.delays(command)));
-        if is_closing {
-            // Libraries reconnect after a closed connection, but treat an error reply as fatal.
-            blocked.command.cancel();
-        } else if !self.client.user.is_unrestricted()
-            && let (command, args) = blocked.command.request()
-            && let Err(denial) = self.client.user.check(command, &args)
-        {
-            blocked.command.interrupt(Some(&denial.failure(&self.client.user).to_string()));
+        self.report_client(state, &mut blocked);
+        if state.awaits_users && blocked.command.has_result() && !self.is_detached {
+            return self.blocked = Some(blocked);
         }
         let mut hold = None;
         while let Some(action) = blocked.command.poll() {
             match action {
-                Action::Send(request) => {
+                Action::PutBack(request) if state.is_replicated() => {
+                    // The requests of this client are dropped while they wait, so it needs another ID.
+                    let position = self.reply_position(ATTEMPT);
+                    self.send_to_leader_as(state, self.client.id | 1 << 63, &request, position);
+                }
+                Action::Send(request) | Action::PutBack(request) => {
                     if !std::mem::replace(&mut blocked.is_attempting, true) {
                         blocked.start.at = state.now;
                     }
@@ -103,11 +132,6 @@ impl Session {
                     state.counters.errors.count_reply(reply);
                     blocked.command.on_reply(reply);
                     hold = done.hold;
-                }
-                Action::PutBack(request) => {
-                    // The requests of this client are dropped while they wait, so it needs another ID.
-                    let position = self.reply_position(ATTEMPT);
-                    self.send_to_leader_as(state, self.client.id | 1 << 63, &request, position);
                 }
                 Action::Retry | Action::Empty => {
                     blocked.is_attempting = false;
@@ -186,17 +210,12 @@ impl Session {
             Reply::new(&mut error, self.client.protocol).error(text(bytes));
         }
         let reply = if error.is_empty() { bytes } else { &error };
-        let is_late = self.blocked.iter().any(|it| state.now >= it.arrived_at + LATE_REPLY_MIN);
-        let is_unread = state.is_replicated() && (self.is_detached || (self.is_eof && is_late));
         self.notify_blocked(state, |command| {
             if command.is_putting_back() && reply.starts_with(b"-") {
                 let error = text(reply.trim_ascii_end());
                 tracing::warn!(error, "cannot put back what was popped for a client that has left");
             }
             command.on_reply(reply);
-            if is_unread {
-                command.put_back();
-            }
         });
     }
 
@@ -279,9 +298,6 @@ impl Server {
         }
         for id in std::mem::take(&mut state.blocked.ready) {
             let Some(session) = self.session_mut(id) else { continue };
-            if session.phase == Phase::Serving {
-                session.refresh_user(state);
-            }
             session.advance_blocked(state);
             self.serve(state, id);
         }
