@@ -45,6 +45,8 @@ pub(super) struct Blocked {
     pub(super) is_attempting: bool,
     pub(super) arrived_at: Instant,
     pub(super) deadline: Option<Instant>,
+    /// True if the command does nothing until `deadline`.
+    pub(super) is_postponed: bool,
     pub(super) ticket: Option<Ticket>,
     pub(super) is_muted: bool,
     /// The version of the user table that has permitted the command.

@@ -39,6 +39,8 @@ pub enum Action {
     Send(Transaction),
     /// Like `Send`, for a request that must run although the client has left.
     PutBack(Transaction),
+    /// That request was rejected for lack of a resource. Poll again after a delay, to repeat it.
+    Postpone,
     /// Join the queues of [`BlockingCommand::keys`]. This happens at most once.
     Join,
     /// Report to the queues that an attempt starts.
@@ -60,7 +62,9 @@ enum State {
     Complete(Vec<u8>),
     /// This request is due, and returns the popped elements.
     Undelivered(Vec<Vec<u8>>),
-    PuttingBack,
+    PuttingBack(Vec<Vec<u8>>),
+    /// That request has just been rejected.
+    Rejected(Vec<Vec<u8>>),
 }
 
 /// One blocking command. After each input, call [`BlockingCommand::poll`] until it returns `None`.
@@ -212,8 +216,8 @@ impl BlockingCommand {
     }
 
     /// Returns true if the request in flight is that of [`Action::PutBack`].
-    pub fn is_putting_back(&self) -> bool {
-        self.state == State::PuttingBack
+    pub const fn is_putting_back(&self) -> bool {
+        matches!(self.state, State::PuttingBack(_))
     }
 
     /// Returns the request that undoes a pop. Moved elements and the entries of streams are still stored.
@@ -245,12 +249,16 @@ impl BlockingCommand {
     /// Returns the next step, or `None` until the next input.
     pub fn poll(&mut self) -> Option<Action> {
         match &mut self.state {
-            State::InFlight | State::PuttingBack => return None,
-            State::Undelivered(args) => {
-                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            State::InFlight | State::PuttingBack(_) => return None,
+            State::Rejected(words) => {
+                self.state = State::Undelivered(std::mem::take(words));
+                return Some(Action::Postpone);
+            }
+            State::Undelivered(words) => {
+                let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
                 let command = find(args[0]).expect("the command is in the table");
                 let request = Transaction::single(command, &args);
-                self.state = State::PuttingBack;
+                self.state = State::PuttingBack(std::mem::take(words));
                 return Some(Action::PutBack(request));
             }
             State::Empty => {
@@ -300,8 +308,13 @@ impl BlockingCommand {
 
     /// Handles the encoded reply to the request in flight.
     pub fn on_reply(&mut self, reply: &[u8]) {
-        if self.is_putting_back() {
-            return self.state = State::Complete(Vec::new());
+        if let State::PuttingBack(words) = &mut self.state {
+            self.state = if is_temporary_rejection(reply) {
+                State::Rejected(std::mem::take(words))
+            } else {
+                State::Complete(Vec::new())
+            };
+            return;
         }
         assert_eq!(self.state, State::InFlight, "each request has one reply");
         self.state = State::Ready;
@@ -355,6 +368,12 @@ impl BlockingCommand {
         write_header(&mut Reply::new(&mut out, self.protocol), count);
         out
     }
+}
+
+/// Returns true if a request has had no effect, and may succeed later.
+#[must_use]
+pub fn is_temporary_rejection(reply: &[u8]) -> bool {
+    [&b"-OOM "[..], b"-DISKFULL ", b"-NOQUORUM "].iter().any(|it| reply.starts_with(it))
 }
 
 /// Appends the strings and scores of a reply.
@@ -412,6 +431,7 @@ mod tests {
                 Action::Send(request) | Action::PutBack(request) => {
                     text(&request.args(0).join(&b' '))
                 }
+                Action::Postpone => "postpone".to_owned(),
                 Action::Join | Action::Empty | Action::Retry => "join".to_owned(),
                 Action::Reply(reply) => text(&reply).replace("\r\n", "|"),
             });
@@ -457,6 +477,16 @@ mod tests {
         }
         check("BRPOPLPUSH a a 0", &[("", "BRPOPLPUSH a a 0"), ("late $1|a|", "$1|a|")]);
         check(POP, &[("", POP), ("late -UNKNOWN|", "-UNKNOWN|")]);
+    }
+
+    #[test]
+    fn rejected_put_back_is_repeated() {
+        let (popped, push) = (("late *2|$1|a|$1|x|", "LPUSH a x"), ("", "LPUSH a x"));
+        for error in ["-OOM x|", "-DISKFULL x|", "-NOQUORUM x|"] {
+            check(POP, &[("", POP), popped, (error, "postpone"), push, (":1|", "")]);
+        }
+        // Another attempt could push the element twice.
+        check(POP, &[("", POP), popped, ("-UNKNOWN x|", "")]);
     }
 
     #[test]

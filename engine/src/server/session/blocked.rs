@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use gridkv_core::KEY_BYTES_MAX;
 use gridkv_core::account::ENTRY_BYTES;
-use gridkv_core::commands::blocking::{Action, BlockingCommand};
+use gridkv_core::commands::blocking::{Action, BlockingCommand, is_temporary_rejection};
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, text};
 use gridkv_core::pubsub::waiters::Waiter;
@@ -34,6 +34,8 @@ const RECHECK_INTERVAL_PER_KEY: Duration = Duration::from_millis(2);
 /// If the input has ended and a command has taken this long, the client has given up. Before that, it
 /// may have closed only its sending side.
 const LATE_REPLY_MIN: Duration = Duration::from_millis(500);
+/// The interval at which popped elements are offered to a store that has rejected them.
+const PUT_BACK_INTERVAL: Duration = Duration::from_millis(250);
 /// A longer timeout counts as none.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
@@ -67,6 +69,7 @@ impl Session {
             is_attempting,
             arrived_at,
             deadline,
+            is_postponed: false,
             ticket,
             is_muted,
             users_version: self.client.users_version,
@@ -112,7 +115,10 @@ impl Session {
     fn advance_blocked(&mut self, state: &mut ServerState) {
         let Some(mut blocked) = self.blocked.take() else { return };
         self.report_client(state, &mut blocked);
-        if state.awaits_users && blocked.command.has_result() && !self.is_detached {
+        blocked.is_postponed &= blocked.deadline.is_some_and(|at| state.now < at);
+        if blocked.is_postponed
+            || (state.awaits_users && blocked.command.has_result() && !self.is_detached)
+        {
             return self.blocked = Some(blocked);
         }
         let mut hold = None;
@@ -141,6 +147,14 @@ impl Session {
                         (Action::Retry, Some(ticket)) => waiters.on_retry(ticket, &keys, interest),
                         (_, ticket) => waiters.on_empty(ticket, &keys, interest),
                     }
+                }
+                Action::Postpone => {
+                    self.leave_queues(state, &blocked);
+                    let at = state.now + PUT_BACK_INTERVAL;
+                    (blocked.ticket, blocked.deadline, blocked.is_postponed) =
+                        (None, Some(at), true);
+                    state.blocked.deadlines.insert((at, self.connection.into()));
+                    break;
                 }
                 Action::Join => self.join_queues(state, &mut blocked),
                 Action::Reply(reply) => {
@@ -211,7 +225,10 @@ impl Session {
         }
         let reply = if error.is_empty() { bytes } else { &error };
         self.notify_blocked(state, |command| {
-            if command.is_putting_back() && reply.starts_with(b"-") {
+            if command.is_putting_back()
+                && reply.starts_with(b"-")
+                && !is_temporary_rejection(reply)
+            {
                 let error = text(reply.trim_ascii_end());
                 tracing::warn!(error, "cannot put back what was popped for a client that has left");
             }
@@ -271,13 +288,13 @@ impl Session {
     }
 
     fn leave_queues(&self, state: &mut ServerState, blocked: &Blocked) {
-        let Blocked { command, ticket: Some(ticket), deadline, .. } = blocked else { return };
+        if let Some(at) = blocked.deadline {
+            state.blocked.deadlines.remove(&(at, self.connection.into()));
+        }
+        let Blocked { command, ticket: Some(ticket), .. } = blocked else { return };
         let router = &mut state.routing.router;
         let next = router.directory().waiters().leave(*ticket, &command.keys(), command.interest());
         router.wake(next);
-        if let Some(at) = deadline {
-            state.blocked.deadlines.remove(&(*at, self.connection.into()));
-        }
     }
 
     /// Removes a closed connection from the queues.

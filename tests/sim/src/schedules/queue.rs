@@ -156,6 +156,7 @@ impl Queue {
                         Level::Quorum
                     ));
                 }
+                Action::Postpone => {}
                 Action::Join => {
                     let (new, must_retry) = node.directory.add_waiter(
                         Waiter { core: 0, connection: tag },
