@@ -15,7 +15,7 @@
 //!
 //! # One slow peer
 //!
-//! The link to a peer is *saturated* if it has a second of backlog that another peer has already received.
+//! The link to a peer is *saturated* if it has a second of backlog, while that to another peer is far ahead.
 //! Writes and batches that have a quorum without that peer are then not sent to it, and catch-up delivers
 //! them at its pace. Otherwise every request would wait behind that backlog when the faster peer fails.
 //! The peer must be told of that, so nothing is withheld before [`VERSION_MISSED`].
@@ -53,6 +53,9 @@ const BACKLOG_BYTES_MIN: usize = 2 * MARK_BYTES;
 const MARK_COUNT_MAX: usize = 1_024;
 /// A peer lags if another is ahead by this many marks, or by the second number if that link is slow too.
 const LAG_MARK_COUNTS: [usize; 2] = [8, 32];
+/// It also lags if only its link has a backlog of this age, or of the second if the link is crawling. After a burst,
+/// one of several equal links may need seconds longer than the others.
+const LAG_TIMES: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3)];
 /// A stream is slow once it has been within frames for this long. Well below any timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// The pace of a link is known once it has moved for this long.
@@ -94,6 +97,18 @@ struct Window {
     advanced_at: Instant,
     acknowledged: OpId,
     pace: Pace,
+}
+
+impl Window {
+    fn has_backlog_of(&self, now: Instant, age: Duration) -> bool {
+        self.marks.front().is_some_and(|it| now > it.2 + age)
+    }
+
+    /// Returns true if the link delivers less than [`MARK_BYTES`] per second.
+    fn is_crawling(&self, now: Instant) -> bool {
+        let seconds = now.saturating_since(self.advanced_at).as_secs() as usize;
+        self.marks.front().is_some_and(|it| seconds >= it.1 / MARK_BYTES)
+    }
 }
 
 /// The recent throughput of a slow link, since its window was last empty. Only the time in which it is known
@@ -323,24 +338,32 @@ impl Coordinator {
         probe!(!self.flow.saturated.is_empty(), "a link is saturated");
     }
 
-    /// Returns true if requests for `node` wait on its link for over a second, behind megabytes that
-    /// another responsive peer has already received. Takes quadratic time in the number of links.
+    /// Returns true if requests for `node` wait on its link for over a second, while that of
+    /// another responsive peer is far ahead. Takes quadratic time in the number of links.
     pub fn is_lagging(&self, now: Instant, node: NodeId) -> bool {
         self.flow.saturated.contains(&node)
             || self.flow.windows.range((node, 0)..=(node, u16::MAX)).any(|(_, window)| {
-                window.marks.front().is_some_and(|it| now > it.2 + MEMORY)
-                    && self.is_overtaken(now, node, window)
+                window.has_backlog_of(now, MEMORY) && self.is_overtaken(now, node, window)
             })
     }
 
-    /// Returns true if another responsive peer has received megabytes that still wait in this `window` of `node`.
+    /// Returns true if the link to another responsive peer is ahead of this `window` of `node`, by megabytes or by
+    /// seconds. That link may be idle, because a leader does not return large values to the node that has sent them.
     fn is_overtaken(&self, now: Instant, node: NodeId, window: &Window) -> bool {
-        self.flow.windows.iter().any(|(&(peer, _), other)| {
+        let Some(view) = &self.view else { return false };
+        let is_late = window.has_backlog_of(now, LAG_TIMES[usize::from(window.is_crawling(now))]);
+        let is_ahead = |peer: NodeId| {
+            let mut windows = self.flow.windows.range((peer, 0)..=(peer, u16::MAX)).map(|it| it.1);
             let mark = window.marks.get(LAG_MARK_COUNTS[usize::from(self.is_link_slow(now, peer))]);
-            peer != node
-                && self.view.as_ref().is_some_and(|it| it.is_responsive(peer))
-                && mark.is_some_and(|it| it.0 < other.acknowledged)
-        })
+            mark.is_some_and(|mark| windows.clone().any(|it| mark.0 < it.acknowledged))
+                || (is_late && !windows.any(|it| it.has_backlog_of(now, MEMORY)))
+        };
+        let is_other = |peer: &NodeId| *peer != node && Some(*peer) != view.local;
+        view.reachable
+            .iter()
+            .copied()
+            .filter(is_other)
+            .any(|it| view.is_responsive(it) && is_ahead(it))
     }
 
     /// Returns true if a link with `node` has been slow but alive within the last second.

@@ -127,6 +127,25 @@ fn peer_lags_only_behind_a_faster_one() {
     assert!(!is_lagging(&script));
 }
 
+#[test]
+fn peer_lags_beside_an_idle_link() {
+    for (backlogged, bytes, expected) in [
+        (&[3][..], 256 << 10, [false, true, true]),
+        (&[3], 64 << 20, [false, false, true]),
+        (&[3, 2], 256 << 10, [false; 3]),
+    ] {
+        let mut script = Script::new(3);
+        for node in backlogged {
+            script.coordinator.on_sent(script.now().at, (NodeId(*node), 0), bytes);
+        }
+        let lags = [2, 2, 7].map(|seconds| {
+            transfer(&mut script, 3, Duration::from_secs(seconds));
+            script.coordinator.is_lagging(script.now().at, NodeId(3))
+        });
+        assert_eq!(lags, expected);
+    }
+}
+
 /// Returns a coordinator whose link to node 3 has seconds of backlog.
 fn with_saturated_link() -> Script {
     let mut script = Script::new(3);
