@@ -257,12 +257,7 @@ struct TaskGuard(Rc<Tasks>);
 
 impl TaskGuard {
     fn new(tasks: &Rc<Tasks>) -> Self {
-        let is_first = !tasks.has_running();
         tasks.running_count.set(tasks.running_count.get() + 1);
-        if is_first {
-            let tasks = Rc::clone(tasks);
-            executor::on_first_task(move || tasks.has_running());
-        }
         Self(Rc::clone(tasks))
     }
 }
@@ -336,7 +331,7 @@ impl Drop for ShardGuard<'_> {
 }
 
 /// A future that completes when the engine starts to shut down. See
-/// [`Local::stopping`](crate::Local::stopping).
+/// [`Local::stopping`](crate::cores::Local::stopping).
 pub struct Stopping {
     tasks: Rc<Tasks>,
 }

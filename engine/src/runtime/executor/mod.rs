@@ -44,10 +44,6 @@ trait Scheduler {
     fn yield_now(&self) -> LocalFuture<'static>;
 
     fn register(&self, descriptor: OwnedFd) -> Box<dyn AsyncFd>;
-
-    /// Called when the first task other than the event loop starts. `are_running` returns false
-    /// once the last one has completed.
-    fn on_first_task(&self, _are_running: Box<dyn Fn() -> bool>) {}
 }
 
 /// A file descriptor that one task at a time can wait on.
@@ -126,8 +122,4 @@ pub(crate) fn yield_now() -> impl Future<Output = ()> {
 /// Registers a descriptor with the current executor, so that a task can wait until it is readable.
 pub(crate) fn register(descriptor: OwnedFd) -> Box<dyn AsyncFd> {
     current().register(descriptor)
-}
-
-pub(crate) fn on_first_task(are_running: impl Fn() -> bool + 'static) {
-    current().on_first_task(Box::new(are_running));
 }
