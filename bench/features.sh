@@ -14,7 +14,7 @@ mkdir "$place/src"
 cp "$root/engine/examples/quickstart.rs" "$place/src/main.rs"
 cd "$place"
 
-features=(embedded lsm node tls quic glommio scripts all)
+features=(embedded serde lsm node tls quic glommio scripts all)
 [ $# = 0 ] || [[ $1 == --* ]] || features=("$@")
 for feature in "${features[@]}"; do
     # Cargo prunes the entries that this feature does not need.

@@ -12,7 +12,8 @@
 
 use std::alloc::System;
 
-use gridkv::{Blocking, Engine, Error, Shard};
+use gridkv::cores::Shard;
+use gridkv::{Blocking, Engine, Error};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
@@ -29,7 +30,7 @@ fn main() -> Result<(), Failure> {
     let parent = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let directory = tempfile::tempdir_in(parent.as_deref().unwrap_or(env!("CARGO_TARGET_TMPDIR")))?;
     println!(
-        "| backend | set, new key | set, again | get | get, no such key | `enqueue_set` from a thread |"
+        "| backend | set, new key | set, again | get | get, no such key | enqueued `set` from a thread |"
     );
     println!("| --- | ---: | ---: | ---: | ---: | ---: |");
     for backend in ["memory", "cache", "file", "lsm"] {
@@ -74,7 +75,7 @@ fn measure(
     while done < KEY_COUNT {
         let end = (done + BATCH_SIZE).min(KEY_COUNT);
         // The engine has one core with one shard, which owns every key.
-        done = store.run_on("", move |shard| {
+        done = store.run_on([""], move |shard| {
             for number in done..end {
                 match operation(shard, &make_key(prefix, number)) {
                     Ok(()) => {}
@@ -93,7 +94,7 @@ fn measure(
 fn measure_enqueued(store: &Blocking) -> Result<String, Failure> {
     let region = Region::new(ALLOCATOR);
     for number in 0..KEY_COUNT {
-        store.enqueue_set(make_key(*b"key:", number), [7; 100])?;
+        store.enqueued().set(make_key(*b"key:", number), [7; 100])?.detach();
     }
     store.sync()?;
     Ok(format_change(&region))

@@ -22,7 +22,7 @@ mod common;
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use gridkv::Mutation;
+use gridkv::value::Mutation;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 

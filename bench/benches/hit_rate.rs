@@ -16,8 +16,8 @@ mod common;
 
 use common::NOW;
 use fastrand::Rng;
-use gridkv::Mutation;
 use gridkv::storage::{Eviction, Lookup, Options, Storage};
+use gridkv::value::Mutation;
 use redis::RedisResult;
 
 const KEY_COUNT: usize = 1_000_000;

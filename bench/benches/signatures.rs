@@ -20,7 +20,7 @@ mod common;
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_cluster::identity::{
     Arrival, Certificate, Credentials, DatagramAuth, Handshake, Hello, Identity, Security, Step,
     Trust,

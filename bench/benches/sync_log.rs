@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use gridkv::Mutation;
 use gridkv::storage::sync_log::{Read, Sequence, SyncReader, sync_log};
+use gridkv::value::Mutation;
 use gridkv_cluster::model::mutation;
 
 const LOG_BYTES: usize = 16 << 20;

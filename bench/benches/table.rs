@@ -21,8 +21,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use common::{NOW, token_of};
+use gridkv::cores::Token;
 use gridkv::storage::{Lookup, Record, Storage};
-use gridkv::{Mutation, Token};
+use gridkv::value::Mutation;
 use hashbrown::HashTable;
 
 /// An unoptimized build only shows that the benchmark works, and would take an hour at the full size.

@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `.listen("127.0.0.1:7379".parse()?)` to inspect it with any Redis client.
     let engine = Engine::builder().storage("memory").cores(1).change_log(1 << 20).open()?;
     let (store, blocking) = (engine.handle(), engine.handle().blocking());
-    let mut changes = blocking.changes()?.prefix("cart:");
+    let mut changes = blocking.iter(store.changes()?.prefix("cart:"))?;
 
     futures_lite::future::block_on(async {
         add_to_cart(&store, "ada", "tea").await?;

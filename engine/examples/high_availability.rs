@@ -11,7 +11,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use gridkv::{Consistency, Engine, Error, OpenError};
+use gridkv::error::OpenError;
+use gridkv::{Consistency, Engine, Error};
 
 /// Opens one node of the cluster. In production each node is a process on its own machine; here
 /// they share one process.

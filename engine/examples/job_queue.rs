@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use gridkv::{End, Engine, Error, Handle, Job};
+use gridkv::{Engine, Error, Handle, Job};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -20,28 +20,28 @@ async fn send_mail(address: &str) -> Result<(), &'static str> {
     if address.contains('@') { Ok(()) } else { Err("invalid address") }
 }
 
-async fn process(store: &Handle, job: Job) -> Result<(), Error> {
-    let address = String::from_utf8_lossy(job.payload()).into_owned();
+async fn process(job: Job) -> Result<(), Error> {
+    let address: String = job.value()?;
     match send_mail(&address).await {
-        Ok(()) => println!("sent to {address}"),
-        Err(_) if job.deliveries() < DELIVERIES_MAX => {
-            let backoff = Duration::from_millis(10 << job.deliveries());
-            return job.retry_after(backoff).await.map(drop);
+        Ok(()) => {
+            println!("sent to {address}");
+            job.ack().await?;
         }
-        Err(reason) => {
-            println!("giving up on {address}: {reason}");
-            store.list("mail:failed").push(End::Back, address).await?;
-        }
+        // Dropping the job schedules its next delivery.
+        Err(reason) => println!("delivery {} to {address} has failed: {reason}", job.deliveries()),
     }
-    job.ack().await.map(drop)
+    Ok(())
 }
 
 async fn work(store: Handle, mut stop: watch::Receiver<()>) -> Result<(), Error> {
-    let queue = store.queue("mail").with_timeout(Duration::from_secs(5));
+    let queue = store
+        .queue("mail")
+        .with_timeout(Duration::from_secs(5))
+        .with_delivery_limit(DELIVERIES_MAX);
     loop {
         tokio::select! {
             // Cancelling a claim loses nothing.
-            job = queue.claim() => process(&store, job?).await?,
+            job = queue.claim() => process(job?).await?,
             _ = stop.changed() => return Ok(()),
         }
     }
@@ -60,9 +60,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     queue.push_after(Duration::from_millis(100), "later@example.com").await?;
     // Either the user and the job both exist, or neither does.
     store
-        .transaction("user:bob", |shard| {
-            shard.hash("user:bob").set("mail", "bob@example.com")?;
-            shard.queue("mail").push("bob@example.com")
+        .transaction(async |tx| {
+            tx.hash("user:bob").set("mail", "bob@example.com").await?;
+            tx.queue("mail").push("bob@example.com").await
         })
         .await?;
 
@@ -71,7 +71,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     stop.send(())?;
     workers.join_all().await.into_iter().collect::<Result<(), _>>()?;
-    assert_eq!(store.list("mail:failed").pop(End::Back).await?, Some("nobody".into()));
+    assert_eq!(queue.dead_letters().claim().await?.payload(), b"nobody");
     engine.shutdown_async().await?;
     Ok(std::fs::remove_dir_all(data)?)
 }

@@ -6,19 +6,22 @@
 
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use gridkv::{Engine, Error, Handle, Scored};
+use gridkv::collections::Scored;
+use gridkv::{Engine, Error, Handle};
 
 const BOARD: &str = "scores";
 
 /// Returns the rank of the player above `player`, and the entries from there. The transaction keeps
 /// the scores from changing between its two reads.
-async fn neighbours(store: &Handle, player: &'static str) -> Result<(u64, Vec<Scored>), Error> {
+async fn neighbours(store: &Handle, player: &str) -> Result<(u64, Vec<Scored>), Error> {
     store
-        .transaction(BOARD, move |shard| {
-            let board = shard.sorted_set(BOARD);
-            let Some((rank, _)) = board.rank_and_score_rev(player)? else { return Ok((0, vec![])) };
+        .transaction(async |tx| {
+            let board = tx.sorted_set(BOARD);
+            let Some((rank, _)) = board.rank_and_score_rev(player).await? else {
+                return Ok((0, vec![]));
+            };
             let first = rank.saturating_sub(1);
-            Ok((first, board.range_rev(first..=rank + 1)?))
+            Ok((first, board.range_rev(first..=rank + 1).await?))
         })
         .await
 }
@@ -38,7 +41,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // The game does not wait for these writes. Later calls on the same handle see them.
     for points in [400.0, 300.5, 200.0] {
-        store.enqueued().sorted_set(BOARD).increment("ada", points).await?;
+        store.enqueued().sorted_set(BOARD).increment("ada", points).await?.detach();
     }
     board.remove_range_rev(500..).await?;
 

@@ -9,7 +9,8 @@
 
 use std::time::Instant;
 
-use gridkv::{Engine, Idle};
+use gridkv::Engine;
+use gridkv::config::Idle;
 
 const KEY_COUNT: usize = 100_000;
 
@@ -38,7 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let on_core = started_at.elapsed() / u32::try_from(written)?;
 
     // Batched reads prefetch their records into the CPU cache together.
-    let found = store.run_on(key(0), |shard| {
+    let found = store.run_on([key(0)], |shard| {
         let owned: Vec<String> =
             (0..KEY_COUNT).map(key).filter(|key| shard.owns(key.as_bytes())).take(16).collect();
         let keys: Vec<&[u8]> = owned.iter().map(String::as_bytes).collect();

@@ -14,7 +14,8 @@ use std::sync::mpsc::channel;
 use std::time::Instant;
 
 use futures_lite::{AsyncBufReadExt as _, AsyncWriteExt as _, FutureExt as _};
-use gridkv::{Engine, Local};
+use gridkv::Engine;
+use gridkv::cores::Local;
 use smol::net::{TcpListener, TcpStream as Socket};
 
 const REQUEST_COUNT: usize = 10_000;

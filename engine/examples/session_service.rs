@@ -10,16 +10,19 @@
 
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Shard};
+use gridkv::value::WallTime;
+use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Table, Transaction};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+/// The user of each session.
+const SESSIONS: Table<String, String> = Table::new("session");
 const SESSION_TTL: Duration = Duration::from_secs(1_800);
 
 type Response = Result<String, (StatusCode, String)>;
@@ -34,31 +37,29 @@ fn unauthorized() -> (StatusCode, String) {
 
 /// Stores a session until it has been unused for [`SESSION_TTL`]. The index of its user is ordered by
 /// expiry, and outlives all its sessions.
-fn save(shard: &mut Shard, session: &str, user: &str) -> Result<(), Error> {
-    let (now, index) = (shard.now(), format!("sessions:{user}"));
-    let expires_at = now + SESSION_TTL;
+async fn save(tx: &Transaction, session: &str, user: &str) -> Result<(), Error> {
+    let (now, name) = (WallTime::from(SystemTime::now()), format!("sessions:{user}"));
+    let (expires_at, index) = (now + SESSION_TTL, tx.sorted_set(&name));
     let options = SetOptions::default().with_expiry(Expiry::At(expires_at));
-    shard.set_with(format!("session:{session}"), user, options)?;
-    shard.sorted_set(&index).remove_by_score(..=now.as_millis() as f64)?;
-    shard.sorted_set(&index).insert(session, expires_at.as_millis() as f64)?;
-    shard.expire(&index, Expiry::At(expires_at)).map(drop)
+    SESSIONS.set_with(tx, session, user, options).await?;
+    index.remove_by_score(..=now.as_millis() as f64).await?;
+    index.insert(session, expires_at.as_millis() as f64).await?;
+    tx.expire(&name, Expiry::At(expires_at)).await.map(drop)
 }
 
 /// Creates a session and returns its ID.
 async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Response {
     // A real service needs a cryptographic generator here.
     let session = format!("{:032x}", fastrand::u128(..));
-    let key = format!("session:{session}");
-    let create = move |shard: &mut Shard| save(shard, &session, &user).map(|()| session.clone());
-    store.transaction(key, create).await.map_err(unavailable)
+    store.transaction(async |tx| save(&tx, &session, &user).await).await.map_err(unavailable)?;
+    Ok(session)
 }
 
 /// Returns the user of a session, and renews it.
 async fn whoami(State(store): State<Handle>, Path(session): Path<String>) -> Response {
-    let user = store.transaction(format!("session:{session}"), move |shard| {
-        let Some(user) = shard.get(format!("session:{session}"))? else { return Ok(None) };
-        let user = String::from_utf8_lossy(user).into_owned();
-        save(shard, &session, &user).map(|()| Some(user))
+    let user = store.transaction(async |tx| {
+        let Some(user) = SESSIONS.get(&tx, &session).await? else { return Ok(None) };
+        save(&tx, &session, &user).await.map(|()| Some(user))
     });
     user.await.map_err(unavailable)?.ok_or_else(unauthorized)
 }
@@ -66,12 +67,12 @@ async fn whoami(State(store): State<Handle>, Path(session): Path<String>) -> Res
 /// Ends all sessions of a user, and returns their number.
 async fn logout(State(store): State<Handle>, Path(user): Path<String>) -> Response {
     let index = format!("sessions:{user}");
-    let count = store.transaction(index.clone(), move |shard| {
+    let count = store.transaction(async |tx| {
         let mut count = 0;
-        for (session, _) in shard.sorted_set(&index).range(..)? {
-            count += u64::from(shard.delete([b"session:", &session[..]].concat())?);
+        for (session, _) in tx.sorted_set(&index).range(..).await? {
+            count += u64::from(SESSIONS.delete(&tx, &*String::from_utf8_lossy(&session)).await?);
         }
-        shard.delete(&index).map(|_| count)
+        tx.delete(&index).await.map(|_| count)
     });
     Ok(count.await.map_err(unavailable)?.to_string())
 }

@@ -1,8 +1,13 @@
-//! Errors from opening and shutting down an engine, each with the state it leaves behind.
+//! Errors from opening and shutting down an engine, and the details of an [`Error`](crate::Error).
 
 use std::io;
 
-use gridkv_net::ring::SetupError;
+pub use gridkv_cluster::quorum::OpError as NotAppliedReason;
+pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
+pub use gridkv_core::error::OnceRefusal;
+pub use gridkv_net::ring::SetupError;
+pub use gridkv_storage::ReadError;
+pub use gridkv_storage::directory::DirectoryError;
 
 /// The engine did not shut down cleanly. Acknowledged writes are as durable as promised; calls in
 /// flight received no result.
@@ -84,7 +89,7 @@ pub enum OpenError {
     },
     /// The data directory cannot be used.
     #[error(transparent)]
-    Directory(#[from] gridkv_storage::directory::DirectoryError),
+    Directory(#[from] DirectoryError),
     /// The data directory cannot be written to.
     #[error("cannot write to {path} (`data`): {source}")]
     Data {

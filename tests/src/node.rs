@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use gridkv::{Blocking, Builder, Engine, Handle, ShutdownError};
+use gridkv::error::ShutdownError;
+use gridkv::{Blocking, Builder, Engine, Handle};
 
 use crate::client::Client;
 
@@ -37,6 +38,7 @@ pub struct Node {
     engine: Option<Engine>,
     /// The address for clients.
     pub address: SocketAddr,
+    directory: Option<tempfile::TempDir>,
 }
 
 impl Node {
@@ -56,6 +58,15 @@ impl Node {
         SHAPES.into_iter().map(Self::start)
     }
 
+    /// Starts a node on two cores that keeps no record in memory once it is on disk.
+    pub fn cold() -> Self {
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
+        let mut node =
+            Self::open(builder(SHAPES[1]).storage("file").data(directory.path()).cache(0));
+        node.directory = Some(directory);
+        node
+    }
+
     /// Starts a node on two cores.
     pub fn on_two_cores() -> Self {
         Self::start(SHAPES[1])
@@ -70,7 +81,7 @@ impl Node {
     pub fn open(builder: Builder) -> Self {
         let engine = builder.open().expect("the engine opens");
         let address = engine.listen_address().expect("the engine has a listener");
-        Self { engine: Some(engine), address }
+        Self { engine: Some(engine), address, directory: None }
     }
 
     /// Returns the engine.
@@ -142,4 +153,13 @@ impl Drop for Node {
 #[must_use]
 pub fn with(builder: Builder, name: &str, value: &str) -> Builder {
     builder.set(name, value).expect("the option and its value are valid")
+}
+
+/// Returns the keys that start with `prefix`, sorted.
+#[must_use]
+pub fn keys_with_prefix(store: &Blocking, prefix: &str) -> Vec<Vec<u8>> {
+    let keys = store.iter(store.handle().keys().prefix(prefix)).expect("this is not a core");
+    let mut keys: Vec<_> = keys.collect::<Result<_, _>>().expect("the scan succeeds");
+    keys.sort_unstable();
+    keys
 }

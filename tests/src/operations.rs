@@ -33,13 +33,14 @@ macro_rules! check_operations {
         check!(hash("{t}h").set_if_absent("a", "5"), false);
         check!(hash("{t}h").set_if_absent("d", [0; 9_000]), true);
         check!(hash("{t}h").increment("a", 1), 5);
-        check!(hash("{t}h").count(), 4);
+        check!(hash("{t}h").len(), 4);
+        check!(hash("{t}h").is_empty(), false);
         check!(hash("{t}h").delete("d"), true);
         check!(hash("{t}h").delete_all(["c", "x"]), 1);
         check!(hash("{t}h").contains("c"), false);
         check!(hash("{t}h").get("b"), Some(b"2".to_vec()));
         check!(hash("{t}h").get_many(["x", "a"]), vec![None, Some(b"5".to_vec())]);
-        let fields = gridkv::FieldMap::from([("a".into(), "5".into()), ("b".into(), "2".into())]);
+        let fields = gridkv::collections::FieldMap::from([("a".into(), "5".into()), ("b".into(), "2".into())]);
         check!(hash("{t}h").all(), fields.clone());
         check!(hash("{t}h").scan(0, 9), (fields, 0));
         check!(delete("{t}h"), true);
@@ -72,7 +73,7 @@ macro_rules! check_operations {
         check!(unordered_set("{t}s").remove("a"), true);
         check!(unordered_set("{t}u").contains("b"), true);
         check!(delete("{t}u"), true);
-        check!(list("{t}l").count(), 1);
+        check!(list("{t}l").len(), 1);
         check!(delete("{t}l"), true);
 
         let scored = |scores: &[u8]| Vec::from_iter(scores.iter().map(|it| (vec![b'0' + it], f64::from(*it))));
@@ -95,11 +96,14 @@ macro_rules! check_operations {
         check!(sorted_set("{t}z").pop(Back), scored(&[7]).pop());
         check!(sorted_set("{t}z").remove("4"), true);
         check!(sorted_set("{t}z").remove_all(["5", "6", "1"]), 2);
-        check!(sorted_set("{t}z").count(), 0);
+        check!(sorted_set("{t}z").is_empty(), true);
 
         check!(stream("{t}x").create_group("all", Front), true);
-        let ids = ["1", "2", "3", "4"].map(|it| run!(stream("{t}x").add([("f", it)])).unwrap());
-        let ids_of = |entries: Result<Vec<gridkv::StreamEntry>, gridkv::Error>| Vec::from_iter(entries.unwrap().iter().map(|it| it.id));
+        let mut ids = Vec::new();
+        for value in ["1", "2", "3", "4"] {
+            ids.push(run!(stream("{t}x").add([("f", value)])).unwrap());
+        }
+        let ids_of = |entries: Result<Vec<gridkv::collections::StreamEntry>, gridkv::Error>| Vec::from_iter(entries.unwrap().iter().map(|it| it.id));
         check!(stream("{t}x").create_group("new", Back), true);
         check!(stream("{t}x").read_group("new", "a", 9), vec![]);
         check!(stream("{t}x").delete_group("new"), true);
@@ -116,7 +120,7 @@ macro_rules! check_operations {
         assert_eq!(pending, [(ids[2], &b"b"[..], 2)]);
         check!(stream("{t}x").trim_before(ids[2]), 1);
         check!(stream("{t}x").trim(1), 1);
-        check!(stream("{t}x").count(), 1);
+        check!(stream("{t}x").len(), 1);
         check!(delete("{t}x"), true);
 
         assert!(run!(queue("{t}q").push("job")).is_ok());

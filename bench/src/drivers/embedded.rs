@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use futures_lite::future::block_on;
 use futures_util::future::join_all;
-use gridkv::{Batch, BatchEntry, BatchResults, Error, Handle};
+use gridkv::calls::{BatchEntry, BatchResults};
+use gridkv::{Batch, Error, Handle};
 
 use super::callers::{OwnedRequest, StoreClient, run_load};
 use super::embedded_queues::run_queues;

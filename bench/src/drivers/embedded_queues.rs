@@ -8,7 +8,8 @@ use std::time::Instant;
 use futures_lite::future::{block_on, or};
 use futures_util::FutureExt;
 use futures_util::future::{abortable, pending, try_join_all};
-use gridkv::{EntryId, Error, Handle, Job};
+use gridkv::collections::EntryId;
+use gridkv::{Error, Handle, Job};
 
 use super::callers::{OwnedRequest, StoreClient, run_load};
 use super::embedded::run_all;

@@ -3,7 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Shard};
+use gridkv::cores::Shard;
+use gridkv::{Engine, Error, Expiry, Handle, SetOptions};
 use gridkv_core::error::error_chain;
 use tempfile::TempDir;
 
@@ -131,7 +132,7 @@ impl OpenEngine {
                 let slice = move |shard: &mut Shard| (work(&mut state, shard), state);
                 let slice_result;
                 (slice_result, state) = blocking
-                    .run_on(key, slice)
+                    .run_on([key], slice)
                     .map_err(|error| TargetError::Engine(error_chain(&error)))?;
                 if slice_result == SliceResult::Done {
                     return Ok(state);

@@ -10,7 +10,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use gridkv::{Error, Handle, Shard};
+use gridkv::cores::Shard;
+use gridkv::{Error, Handle};
 
 use super::engine::{EngineHolder, SliceResult, TIME_SLICE, ttl_options};
 use super::{

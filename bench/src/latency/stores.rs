@@ -49,7 +49,7 @@ impl Store {
     pub(super) fn set(&self, key: &[u8]) -> Result<()> {
         match self {
             Self::Gridkv(it) => it.set(key, VALUE)?,
-            Self::Enqueued(it) => _ = it.enqueue_set(key, VALUE)?,
+            Self::Enqueued(it) => _ = it.enqueued().set(key, VALUE)?,
             Self::Dashmap(it) => _ = it.insert(key.into(), VALUE.into()),
             Self::Moka(it) => it.insert(key.into(), VALUE.into()),
             Self::Papaya(it) => _ = it.pin().insert(key.into(), VALUE.into()),

@@ -51,7 +51,7 @@ pub(super) fn check(
 }
 
 fn is_engine_option(name: &str) -> bool {
-    gridkv::OPTIONS.iter().any(|it| it.name == name)
+    gridkv::config::OPTIONS.iter().any(|it| it.name == name)
 }
 
 /// Applies a parameter value to the load options, if the parameter affects them.

@@ -26,13 +26,12 @@ thread_local! {
     static CURRENT: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
     static CHECKPOINT_COUNT: Cell<u32> = const { Cell::new(0) };
     static SPARE_STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
-    /// True while the running code is within a closure of the application. Each coroutine has its
-    /// own value.
+    /// True while the running code is within a closure of the application, which is never paused.
     pub static IS_IN_CLOSURE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A function that runs in steps. Dropping it runs the function to its end, because unwinding
-/// through an interpreter or an application's closure could be caught.
+/// through an interpreter could be caught.
 pub(crate) struct Coroutine<T>(Option<corosensei::Coroutine<(), (), T>>);
 
 impl<T: 'static> Coroutine<T> {
@@ -84,12 +83,11 @@ impl<T> Drop for Coroutine<T> {
 /// Pauses the running coroutine, if any.
 pub(crate) fn pause() {
     if let Some(yielder) = CURRENT.take() {
-        let was_in_closure = IS_IN_CLOSURE.replace(false);
+        assert!(!IS_IN_CLOSURE.get(), "the stack of the application is never suspended");
         // SAFETY: the yielder outlives the body of its coroutine. `CURRENT` is cleared whenever that
         // body pauses, returns or unwinds, so the body is among the callers of this function.
         unsafe { yielder.as_ref() }.suspend(());
         CURRENT.set(Some(yielder));
-        IS_IN_CLOSURE.set(was_in_closure);
     }
 }
 

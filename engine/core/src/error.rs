@@ -74,6 +74,9 @@ pub enum Error {
     /// A typed key or value could not be encoded or decoded. Not applied.
     #[error("cannot encode or decode a typed key or value: {0}")]
     Codec(Box<str>),
+    /// A `Transaction` was used after its attempt had ended. Not applied.
+    #[error("this attempt of the transaction has ended")]
+    TransactionEnded,
     /// A keyspace cannot be used. Not applied.
     #[error("keyspaces: {0}")]
     Keyspace(Box<str>),
@@ -90,9 +93,8 @@ pub enum Error {
     )]
     WrongTag,
     /// The store is still freeing space, in its write-ahead log or by eviction, and the closure of
-    /// `Handle::run_on` or `Local::with` cannot wait for that. All other calls wait. With
-    /// `panic = "abort"`, the closure of a transaction must also return this error, and is then
-    /// repeated. Not applied: try again.
+    /// `Handle::run_on` cannot wait for that. `Local::try_run_on` also returns it
+    /// instead of waiting for the disk or a lock. All other calls wait. Not applied: try again.
     #[error("the store is reading the value from disk or freeing space: try again")]
     Busy,
     /// The value could not be read from disk. Other values may be readable. Not applied.
@@ -172,7 +174,7 @@ pub enum Error {
     Panicked {
         /// The panic message.
         message: Box<str>,
-        /// An update or transaction has written nothing. Other closures and tasks keep the writes
+        /// An update has written nothing. Other closures and tasks keep the writes
         /// that preceded the panic.
         outcome: Outcome,
     },
@@ -265,6 +267,7 @@ impl Error {
             | Self::WrongType
             | Self::Once(_)
             | Self::Codec(_)
+            | Self::TransactionEnded
             | Self::Keyspace(_)
             | Self::Overflow
             | Self::WrongShard

@@ -2,20 +2,20 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::embedded::output::FromOutput;
-use gridkv_core::commands::embedded::{Call, Output};
+use gridkv_core::commands::embedded::{Call, EntryId, Output};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::View;
 
 use crate::api::handle::Handle;
+use crate::api::keyspaces::Prefixes;
 use crate::api::operations::Store;
+use crate::api::operations::reply::{Convert, Request};
 use crate::runtime::calls::group::{Group, Submission, Ticket};
 use crate::runtime::mailbox::Message;
 use crate::runtime::spin;
@@ -45,7 +45,7 @@ type Item = (usize, Token, Call);
 pub struct Batch {
     handle: Handle,
     id: u64,
-    calls: RefCell<Vec<Call>>,
+    requests: RefCell<Vec<Request>>,
 }
 
 /// Names the result of one operation of a [`Batch`]. See [`BatchResults::take`].
@@ -53,7 +53,7 @@ pub struct Batch {
 pub struct BatchEntry<T> {
     batch_id: u64,
     index: usize,
-    result: PhantomData<fn() -> T>,
+    convert: Convert<T>,
 }
 
 /// The results of a [`Batch`].
@@ -70,9 +70,9 @@ impl BatchResults {
     /// # Panics
     ///
     /// Panics if `entry` belongs to another batch.
-    pub fn take<T: FromOutput>(&mut self, entry: BatchEntry<T>) -> Result<T, Error> {
+    pub fn take<T>(&mut self, entry: BatchEntry<T>) -> Result<T, Error> {
         assert_eq!(entry.batch_id, self.batch_id, "the entry belongs to another batch");
-        std::mem::replace(&mut self.results[entry.index], Ok(().into())).and_then(T::from_output)
+        std::mem::replace(&mut self.results[entry.index], Ok(().into())).and_then(entry.convert)
     }
 
     /// Returns the first error among the results that have not been taken.
@@ -88,13 +88,14 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Store for Batch {
-    type Reply<'a, T: FromOutput> = BatchEntry<T>;
+    type Reply<'a, T> = BatchEntry<T>;
+    type JobId = EntryId;
 
     #[inline]
-    fn call<T: FromOutput>(&self, call: Call) -> BatchEntry<T> {
-        let mut calls = self.calls.borrow_mut();
-        calls.push(call);
-        BatchEntry { batch_id: self.id, index: calls.len() - 1, result: PhantomData }
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> BatchEntry<T> {
+        let mut requests = self.requests.borrow_mut();
+        requests.push(request);
+        BatchEntry { batch_id: self.id, index: requests.len() - 1, convert }
     }
 }
 
@@ -104,7 +105,7 @@ impl Handle {
     pub fn batch(&self) -> Batch {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        Batch { handle: self.clone(), id, calls: RefCell::default() }
+        Batch { handle: self.clone(), id, requests: RefCell::default() }
     }
 
     /// Returns the values of `keys` in order, using a [`Batch`]. A collection is reported as absent.
@@ -163,7 +164,7 @@ impl Batch {
     /// Returns the number of operations in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.calls.borrow().len()
+        self.requests.borrow().len()
     }
 
     /// Returns true if the batch has no operations.
@@ -178,11 +179,26 @@ impl Batch {
     ///
     /// Not cancel safe: any of the operations may take effect, and what a pop has removed is lost.
     pub async fn run(self) -> BatchResults {
-        let (handle, calls) = (self.handle, self.calls.into_inner());
+        let (handle, requests) = (self.handle, self.requests.into_inner());
         // Each placeholder is overwritten below.
-        let mut results = vec![Err(Error::Closed); calls.len()];
+        let mut results = vec![Err(Error::Closed); requests.len()];
         let mut items_by_core: Vec<Vec<Item>> = vec![Vec::new(); handle.node().layout.core_count];
-        for (index, call) in calls.into_iter().enumerate() {
+        let mut prefixes = Prefixes::default();
+        for (index, request) in requests.into_iter().enumerate() {
+            let resolved = match request {
+                Request::Ready(call) => Ok(call),
+                Request::InKeyspace(name, call) => {
+                    Box::pin(prefixes.resolve(&handle, name, &call)).await
+                }
+                Request::Invalid(error) => Err(error),
+            };
+            let call = match resolved {
+                Ok(call) => call,
+                Err(error) => {
+                    results[index] = Err(error);
+                    continue;
+                }
+            };
             if call.operation().has_second_key() {
                 run_items(&handle, &mut items_by_core, &mut results).await;
                 results[index] = handle.on_core(call).await;

@@ -4,21 +4,22 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use futures_lite::Stream;
 use futures_lite::future::block_on;
-use gridkv_core::commands::embedded::output::FromOutput;
-use gridkv_core::commands::embedded::{Call, Current, Effect, Update};
+use gridkv_core::commands::embedded::{Current, Effect, EntryId, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::scan::Cursor;
 use gridkv_core::shard::{Expiry, Versioned};
 use gridkv_storage::{LogStats, Stats};
 
-use crate::api::changes::{BlockingChanges, ChangeCursor};
 use crate::api::handle::Handle;
 use crate::api::handle::enqueue::{Enqueued, WriteTicket};
 use crate::api::health::{ClusterMember, Health};
 use crate::api::operations::Store;
+use crate::api::operations::reply::{Convert, Request};
 use crate::api::operations::shard::Shard;
-use crate::api::scan::{BlockingKeys, ScanPage};
+use crate::api::scan::ScanPage;
+use crate::api::transaction::Transaction;
 use crate::api::value::ValueGuard;
 use crate::backup::snapshot::{SnapshotError, SnapshotInfo, StoredSnapshot};
 use crate::runtime::spin;
@@ -45,38 +46,52 @@ impl Handle {
 }
 
 impl Store for Blocking {
-    type Reply<'a, T: FromOutput> = Result<T, Error>;
+    type Reply<'a, T> = Result<T, Error>;
+    type JobId = EntryId;
 
     #[inline(always)]
-    fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
-        let is_read = call.operation().effect() == Effect::Read;
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Result<T, Error> {
+        let is_read = match &request {
+            Request::Ready(call) => call.operation().effect() == Effect::Read,
+            Request::InKeyspace(_, call) => call.operation().effect() == Effect::Read,
+            Request::Invalid(_) => true,
+        };
         // Creating and polling a future would be a noticeable part of a shared read.
         if is_read
             && !spin::is_core()
-            && let Some(output) = self.handle.read_call(&call)
+            && let Request::Ready(call) = &request
+            && let Some(output) = self.handle.read_call(call)
         {
-            return T::from_output(output);
+            return convert(output);
         }
         let outcome = if is_read { Outcome::NotApplied } else { Outcome::Unknown };
-        self.wait_with_outcome(outcome, self.handle.call(call))
+        self.wait_with_outcome(outcome, self.handle.request(request, convert))
     }
 }
 
 impl Store for Enqueued<'_, Blocking> {
-    type Reply<'a, T: FromOutput>
+    type Reply<'a, T>
         = Result<WriteTicket<T>, Error>
     where
         Self: 'a;
+    type JobId = EntryId;
 
     #[inline]
-    fn call<T: FromOutput>(&self, call: Call) -> Result<WriteTicket<T>, Error> {
-        let outcome =
-            if call.operation().has_second_key() { Outcome::Unknown } else { Outcome::NotApplied };
-        self.0.wait_with_outcome(outcome, self.0.handle.enqueued().call(call))
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Result<WriteTicket<T>, Error> {
+        let is_awaited = matches!(&request, Request::Ready(it) if it.operation().has_second_key());
+        let outcome = if is_awaited { Outcome::Unknown } else { Outcome::NotApplied };
+        self.0.wait_with_outcome(outcome, self.0.handle.enqueued().request(request, convert))
     }
 }
 
 impl Blocking {
+    /// Returns the asynchronous handle, whose futures and streams [`Blocking::wait`] and [`Blocking::iter`]
+    /// accept.
+    #[must_use]
+    pub const fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
     /// Blocking form of [`Handle::enqueued`].
     #[must_use]
     pub const fn enqueued(&self) -> Enqueued<'_, Self> {
@@ -103,8 +118,7 @@ impl Blocking {
     }
 
     /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
-    /// of [`Job`](crate::Job), [`Keyspace`](crate::Keyspace) or
-    /// [`Typed`](crate::Typed). Fails with the error of `call`.
+    /// of [`Job`](crate::Job). Fails with the error of `call`.
     pub fn wait<T, E: From<Error>>(
         &self,
         call: impl Future<Output = Result<T, E>>,
@@ -156,20 +170,43 @@ impl Blocking {
         self.wait(self.handle.get_or_try_insert_with(key, expiry, async { load() }))
     }
 
-    /// Returns an iterator over all keys, each step of which can fail. See [`Handle::keys`].
-    pub fn keys(&self) -> Result<BlockingKeys, Error> {
-        self.wait(async { Ok(BlockingKeys(self.handle.keys())) })
+    /// Returns an iterator that blocks for each item of a stream of this engine, such as [`Handle::keys`],
+    /// [`Handle::changes`] or a [range](crate::Table::range). Pass a mutable reference to keep the stream.
+    ///
+    /// # Errors
+    ///
+    /// Only [`Error::OnCore`].
+    pub fn iter<S: Stream + Unpin>(
+        &self,
+        stream: S,
+    ) -> Result<impl Iterator<Item = S::Item> + use<S>, Error> {
+        if spin::is_core() {
+            Err(Error::OnCore)
+        } else {
+            Ok(futures_lite::stream::block_on(stream))
+        }
     }
 
-    /// Returns an iterator that blocks for each change and ends when the engine shuts down. See
-    /// [`Handle::changes`].
-    pub fn changes(&self) -> Result<BlockingChanges, Error> {
-        self.wait(async { self.handle.changes() }).map(BlockingChanges)
-    }
-
-    /// Returns an iterator over the changes after `cursor`. See [`Handle::changes_since`].
-    pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<BlockingChanges, Error> {
-        self.wait(async { self.handle.changes_since(cursor) }).map(BlockingChanges)
+    /// Blocking form of [`Handle::transaction`]. This thread runs the async closure, so it needs no
+    /// executor. The timeout covers all attempts.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
+    /// let store = engine.handle().blocking();
+    /// let total = store.transaction(async |tx| {
+    ///     tx.increment("ada", 1).await?;
+    ///     tx.increment("total", 1).await
+    /// })?;
+    /// assert_eq!(total, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn transaction<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
+        &self,
+        work: impl Fn(Transaction) -> F,
+    ) -> Result<T, E> {
+        self.wait(self.handle.transaction(work))
     }
 }
 
@@ -188,13 +225,12 @@ macro_rules! blocking_methods {
     };
 }
 
-// Calls that only read, or only wait for space in a queue, have no effect if they time out.
+// Calls that only read have no effect if they time out.
 blocking_methods! {
     Outcome::NotApplied;
     fn inspect[T](key: impl AsRef<[u8]>, visit: impl Fn(&[u8]) -> T) -> Result<Option<T>, Error>;
     fn get_ref(key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error>;
     fn get_versioned(key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error>;
-    fn enqueue_set(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<WriteTicket<()>, Error>;
     fn get_many[K: AsRef<[u8]>](
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Vec<u8>>>, Error>;
@@ -213,13 +249,9 @@ blocking_methods! {
     Outcome::Unknown;
     fn sync() -> Result<(), Error>;
     fn run_on[T: Send + 'static](
-        key: impl AsRef<[u8]>,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
         work: impl FnOnce(&mut Shard) -> T + Send + 'static,
     ) -> Result<T, Error>;
-    fn transaction[T: Send + 'static, E: From<Error> + Send + 'static](
-        key: impl AsRef<[u8]>,
-        work: impl Fn(&mut Shard) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, E>;
     fn update[T: Send + 'static](
         key: impl AsRef<[u8]>,
         change: impl Fn(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,

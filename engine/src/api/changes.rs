@@ -13,7 +13,6 @@ use std::task::{Context, Poll, ready};
 
 use event_listener::EventListener;
 use futures_lite::Stream;
-use futures_lite::future::block_on;
 use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 use gridkv_core::commands::embedded::FieldMap;
 use gridkv_core::error::Error;
@@ -156,7 +155,7 @@ impl Handle {
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use gridkv::Change;
+    /// use gridkv::changes::Change;
     ///
     /// let builder = gridkv::Engine::builder().storage("memory");
     /// let engine = builder.change_log(1 << 20).open()?;
@@ -326,37 +325,6 @@ impl Stream for Changes {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Change>> {
         self.poll_change(context)
-    }
-}
-
-/// A blocking iterator over [`Changes`], for threads without an executor.
-#[derive(Debug)]
-pub struct BlockingChanges(pub(crate) Changes);
-
-impl BlockingChanges {
-    /// Reports only changes to keys that start with `prefix`. See [`Changes::prefix`].
-    #[must_use]
-    pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
-        Self(self.0.prefix(prefix))
-    }
-
-    /// Returns the position after the last returned change. See [`Changes::cursor`].
-    #[must_use]
-    pub fn cursor(&self) -> ChangeCursor {
-        self.0.cursor()
-    }
-
-    /// Returns the next change if one is available. See [`Changes::try_next`].
-    pub fn try_next(&mut self) -> Option<Change> {
-        self.0.try_next()
-    }
-}
-
-impl Iterator for BlockingChanges {
-    type Item = Change;
-
-    fn next(&mut self) -> Option<Change> {
-        block_on(self.0.next())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keyspaces: named sets of keys that can be listed and dropped atomically.
+//! Keyspaces: the prefixes of [tables](crate::Table::in_keyspace) that can be dropped atomically.
 //!
 //! ```text
 //! gridkv:keyspaces         the catalog: the number of unswept drops, then "ID NAME" lines
@@ -9,8 +9,6 @@
 //! single update of the catalog. A background sweep then deletes all keys whose ID is not in the
 //! catalog.
 //!
-//! A numbered [`Database`] is a keyspace with a fixed prefix, which is not in the catalog.
-//!
 //! # Invariants
 //!
 //! - An ID is in the catalog before any key uses it, and is never reused after removal. A key is
@@ -19,25 +17,22 @@
 //!   sweep deletes it.
 
 use std::fmt::Write as _;
-use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::strings::StringWrite;
 use gridkv_core::commands::embedded::{Call, Current, Effect, Operation, Update};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Expiry;
 
 use crate::api::handle::Handle;
-use crate::api::operations::reply::Reply;
-use crate::api::operations::{AsyncStore, Store};
 use crate::api::plugin::ApiState;
-use crate::api::scan::{Entries, Keys};
 use crate::runtime::caller::Caller;
 use crate::runtime::data::random_secret;
+
+pub(super) const IN_DATABASE: Error =
+    Error::InvalidArgument("a numbered database has no keyspaces");
 
 const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
 const KEY_PREFIX: &str = "gridkv:keyspace:";
@@ -139,51 +134,54 @@ fn keyspace_error(reason: &str) -> Error {
 }
 
 impl Handle {
-    /// Returns a handle to the keyspace with this name, which must be 1 to 64 bytes without control
-    /// characters. The keyspace is created by its first write. A store has at most 256 keyspaces,
-    /// kept in keys that start with `gridkv:keyspace`.
-    ///
-    /// ```
-    /// # futures_lite::future::block_on(async {
-    /// # let engine = gridkv::Engine::builder().storage("memory").open()?;
-    /// # let store = engine.handle();
-    /// let sessions = store.keyspace("sessions")?;
-    /// sessions.set("ada", "open").await?;
-    /// assert_eq!(store.keyspaces().await?, ["sessions"]);
-    /// store.drop_keyspace("sessions").await?;
-    /// assert_eq!(sessions.get("ada").await?, None);
-    /// # Ok::<_, Box<dyn std::error::Error>>(())
-    /// # }).unwrap();
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Keyspace`] if the name is invalid.
-    pub fn keyspace(&self, name: &str) -> Result<Keyspace, Error> {
+    /// Returns the prefix of the keys of a keyspace, for a call with this effect. Only a call that may create
+    /// a key creates the keyspace.
+    pub(super) async fn keyspace_prefix(
+        &self,
+        name: &str,
+        effect: Effect,
+    ) -> Result<Vec<u8>, Error> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
             let rule =
                 format!("a name must be 1 to {NAME_BYTES_MAX} bytes without control characters");
             return Err(keyspace_error(&rule));
         }
-        Ok(Keyspace { handle: self.clone(), name: name.into(), database: None })
+        // A write under an ID that was dropped before the write started would be lost.
+        let level = if effect == Effect::Read { self.level() } else { Level::Linearizable };
+        let handle = self.with_consistency(level);
+        if let Some(prefix) = handle.stored_prefix(name).await? {
+            return Ok(prefix);
+        }
+        if effect != Effect::Produce {
+            let prefix = handle.catalog().await?.prefix_of(name);
+            return Ok(prefix.unwrap_or_else(|| UNUSED_PREFIX.to_vec()));
+        }
+        if let Some(prefix) = handle.stored_catalog().await?.and_then(|it| it.prefix_of(name)) {
+            return Ok(prefix);
+        }
+        // `random_secret` may be predictable early during boot.
+        let id = u128::from_le_bytes(random_secret()) as u64 ^ fastrand::u64(..);
+        let name = name.to_owned();
+        self.update_catalog(move |catalog| catalog.add(&name, id)).await
     }
 
-    /// Returns the keyspace that Redis clients use after `SELECT number`. Its keys share one slot, so
-    /// a [transaction](Handle::transaction) on its [prefix](Keyspace::prefix) can access all of them.
-    /// It always exists, and its calls do not read the catalog.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Keyspace`] unless `number` is 1 to 15. Database 0 is the handle itself.
-    pub fn database(&self, number: u8) -> Result<Keyspace, Error> {
-        let database = Database::new(number).filter(|it| *it != Database::ZERO);
-        let database =
-            database.ok_or_else(|| keyspace_error("a database number must be 1 to 15"))?;
-        Ok(Keyspace {
-            handle: self.clone(),
-            name: number.to_string().into(),
-            database: Some(database),
-        })
+    /// Searches the catalog key in place, which takes a fraction of the time of parsing it.
+    async fn stored_prefix(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        if !ApiState::of(self.node()).keyspaces.has_resumed.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        Ok(self.inspect(CATALOG_KEY, |it| Catalog::find_prefix(it, name)).await?.flatten())
+    }
+
+    /// Returns the same call on the keys of a keyspace.
+    pub(super) async fn resolve_in_keyspace(&self, name: &str, call: &Call) -> Result<Call, Error> {
+        let prefix = self.keyspace_prefix(name, call.operation().effect()).await?;
+        if has_own_durability(call) {
+            // Another call may have just created the keyspace with weaker durability than this
+            // write requires.
+            self.sync().await?;
+        }
+        Ok(call.with_prefix(&prefix))
     }
 
     /// Returns the names of all keyspaces, oldest first.
@@ -197,11 +195,10 @@ impl Handle {
         Ok(self.catalog().await?.entries().map(|(_, name)| name.to_owned()).collect())
     }
 
-    /// Atomically drops a keyspace and all its keys, regardless of their number. Returns true if it
+    /// Atomically drops a [keyspace](crate::Table::in_keyspace) and all its keys, regardless of their number. Returns true if it
     /// existed.
     ///
-    /// A background task then deletes the keys. It scans the keys of all keyspaces, or all keys of
-    /// the store if there is no [ordered index](crate::Builder::ordered_index). After a restart, it
+    /// A background task then deletes the keys. It scans all keys of the store. After a restart, it
     /// resumes when a keyspace is first used.
     ///
     /// # Errors
@@ -334,163 +331,32 @@ fn fallback_catalog(fallback: &Mutex<Option<String>>) -> Result<Catalog, Error> 
     fallback.as_ref().map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
 }
 
-/// A named set of keys. See [`Handle::keyspace`]. After a drop it is empty and can be used again.
-///
-/// It has the operations of a [`Handle`]. Those that can add a key also create the keyspace, and a
-/// write concurrent with a drop may be dropped with it.
-///
-/// Each call first reads the keyspace catalog: on the calling thread on a standalone node, and from
-/// the replicas in a cluster. Calls return the same errors as those of a [`Handle`], and
-/// [`Error::Keyspace`].
-#[derive(Clone, Debug)]
-pub struct Keyspace {
-    pub(super) handle: Handle,
-    name: Arc<str>,
-    database: Option<Database>,
+const fn has_own_durability(call: &Call) -> bool {
+    matches!(call.operation(), Operation::StringWrite(StringWrite::SetWith(.., Some(_))))
 }
 
-impl Keyspace {
-    /// Returns the name that was passed to [`Handle::keyspace`], or the number of a database.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.name
-    }
+/// The prefixes that the calls of one batch have used, so that they share the reads of the catalog.
+#[derive(Default)]
+pub(super) struct Prefixes(Vec<(Arc<str>, Effect, Vec<u8>)>);
 
-    /// Returns the key that changes when the prefix of the keyspace does, unless that is fixed.
-    pub(super) fn catalog_key(&self) -> Option<&'static [u8]> {
-        self.database.is_none().then_some(CATALOG_KEY.as_bytes())
-    }
-
-    /// Returns the prefix of this keyspace's keys in the store, for use with [`Handle::typed`],
-    /// batches and transactions. It is valid until the keyspace is dropped. Creates the keyspace if
-    /// necessary.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe, except that the keyspace may have been created.
-    pub async fn prefix(&self) -> Result<Vec<u8>, Error> {
-        if let Some(database) = self.database {
-            return Ok(database.prefix().to_vec());
+impl Prefixes {
+    /// Like [`Handle::resolve_in_keyspace`].
+    pub(super) async fn resolve(
+        &mut self,
+        handle: &Handle,
+        name: Arc<str>,
+        call: &Call,
+    ) -> Result<Call, Error> {
+        let effect = call.operation().effect();
+        // The prefix for a stronger effect also serves the weaker ones.
+        let known = self.0.iter().rfind(|it| it.0 == name && it.1 >= effect);
+        if let Some((.., prefix)) = known.filter(|_| !has_own_durability(call)) {
+            return Ok(call.with_prefix(prefix));
         }
-        // Read linearizably: a write under an ID that was dropped before the write started would be
-        // lost.
-        let handle = self.handle.with_consistency(Level::Linearizable);
-        if let Some(prefix) = self.stored_prefix(&handle).await? {
-            return Ok(prefix);
-        }
-        let stored = handle.stored_catalog().await?;
-        if let Some(prefix) = stored.and_then(|catalog| catalog.prefix_of(&self.name)) {
-            return Ok(prefix);
-        }
-        let name = Arc::clone(&self.name);
-        // `random_secret` may be predictable early during boot.
-        let id = u128::from_le_bytes(random_secret()) as u64 ^ fastrand::u64(..);
-        self.handle.update_catalog(move |catalog| catalog.add(&name, id)).await
-    }
-
-    /// Returns the prefix, or `None` if the keyspace does not exist.
-    async fn existing_prefix(&self, level: Level) -> Result<Option<Vec<u8>>, Error> {
-        if let Some(database) = self.database {
-            return Ok(Some(database.prefix().to_vec()));
-        }
-        let handle = self.handle.with_consistency(level);
-        match self.stored_prefix(&handle).await? {
-            Some(prefix) => Ok(Some(prefix)),
-            None => Ok(handle.catalog().await?.prefix_of(&self.name)),
-        }
-    }
-
-    /// Searches the catalog key in place, which takes a fraction of the time of parsing it.
-    async fn stored_prefix(&self, handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
-        if !ApiState::of(handle.node()).keyspaces.has_resumed.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        Ok(handle.inspect(CATALOG_KEY, |it| Catalog::find_prefix(it, &self.name)).await?.flatten())
-    }
-
-    /// Returns the same call on the keys of this keyspace. Only a call that may create a key creates
-    /// the keyspace.
-    pub(super) async fn resolve(&self, call: &Call) -> Result<Call, Error> {
-        let prefix = match call.operation().effect() {
-            Effect::Read => self.existing_prefix(self.handle.level()).await?,
-            Effect::Consume => self.existing_prefix(Level::Linearizable).await?,
-            Effect::Produce => Some(self.prefix().await?),
-        };
-        if let Operation::StringWrite(StringWrite::SetWith(.., Some(_))) = call.operation() {
-            // Another call may have just created the keyspace with weaker durability than this
-            // write requires.
-            self.handle.sync().await?;
-        }
-        Ok(call.with_prefix(prefix.as_deref().unwrap_or(UNUSED_PREFIX)))
-    }
-
-    /// Updates a value atomically. See [`Handle::update_with`]. Creates the keyspace even if
-    /// nothing is written.
-    #[doc = cancel_safety!(write)]
-    pub async fn update_with<T: Send + 'static>(
-        &self,
-        key: impl AsRef<[u8]>,
-        change: impl Fn(Current<'_>) -> (Update, T) + Send + 'static,
-    ) -> Result<T, Error> {
-        self.handle.update_with([&self.prefix().await?[..], key.as_ref()].concat(), change).await
-    }
-
-    /// Scans the keys that start with `prefix`, with their values. See
-    /// [`Keys::entries`](crate::Keys::entries).
-    #[doc = cancel_safety!(read)]
-    pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
-        let own = self.existing_prefix(self.handle.level()).await?;
-        let own = own.unwrap_or_else(|| UNUSED_PREFIX.to_vec());
-        let keys = self.handle.keys().prefix([&own[..], prefix.as_ref()].concat());
-        Ok(KeyspaceEntries { prefix: own, entries: keys.entries() })
-    }
-}
-
-impl Store for Keyspace {
-    type Reply<'a, T: FromOutput> = Reply<'a, T>;
-
-    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, T> {
-        match self.database {
-            Some(database) => self.handle.call(call.with_prefix(database.prefix())),
-            None => Reply::boxed(async move { self.handle.call(self.resolve(&call).await?).await }),
-        }
-    }
-}
-
-impl AsyncStore for Keyspace {
-    fn scope(&self) -> (&Handle, Option<&Keyspace>) {
-        (&self.handle, Some(self))
-    }
-}
-
-/// A scan over a [`Keyspace`].
-#[derive(Debug)]
-pub struct KeyspaceEntries {
-    prefix: Vec<u8>,
-    entries: Entries,
-}
-
-impl KeyspaceEntries {
-    /// Restricts the scan to keys in a lexicographic range; see [`Keys::range`](crate::Keys::range).
-    #[must_use]
-    pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
-        let full = |bound: Bound<&K>| bound.map(|key| [&self.prefix[..], key.as_ref()].concat());
-        let keys = (full(keys.start_bound()), full(keys.end_bound()));
-        Self { entries: self.entries.map_keys(|it| it.range(keys)), ..self }
-    }
-
-    /// Makes the scan run in descending order; see [`Keys::rev`](crate::Keys::rev).
-    #[must_use]
-    pub fn rev(self) -> Self {
-        Self { entries: self.entries.map_keys(Keys::rev), ..self }
-    }
-
-    /// Returns the next key, without the keyspace prefix, and its value. A scan that started before
-    /// a drop may still return dropped keys.
-    #[doc = cancel_safety!(stream)]
-    pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
-        let entry = self.entries.next().await?;
-        Ok(entry.map(|(mut key, value)| (key.split_off(self.prefix.len()), value)))
+        let resolved = handle.resolve_in_keyspace(&name, call).await?;
+        let prefix = resolved.key()[..resolved.key().len() - call.key().len()].to_vec();
+        self.0.push((name, effect, prefix));
+        Ok(resolved)
     }
 }
 

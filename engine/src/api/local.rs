@@ -82,7 +82,7 @@ impl Local {
     ///
     /// # Panics
     ///
-    /// Panics if called on the thread of a [`LocalCore`](crate::LocalCore) outside its tasks and
+    /// Panics if called on the thread of a [`LocalCore`](crate::cores::LocalCore) outside its tasks and
     /// its `block_on`.
     pub fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
         let (sender, receiver) = oneshot::async_channel();
@@ -110,59 +110,39 @@ impl Local {
         executor::yield_now().await;
     }
 
-    /// Runs `work` synchronously with the shard of `key`, with no other work in between its
-    /// operations.
+    /// Runs `work` at once with the shard of `keys`, unless the core would have to wait. Otherwise pass
+    /// the same keys to [`Handle::run_on`], which does wait.
     ///
-    /// It returns before the writes are on disk; use [`Local::sync`] to wait for that. The core
-    /// blocks while it reads a value that is only on disk. It ignores key locks, so it may run
-    /// between the reads and the writes of a client's cross-core `MULTI`. [`Local::transaction`]
-    /// does not.
+    /// It returns before the writes are on disk; use [`Local::sync`] to wait for that. `work` may use other
+    /// keys of the shard, but the core blocks while it reads one of those from disk.
     ///
     /// # Errors
     ///
-    /// [`Error::WrongShard`] for a key of another core, [`Error::Replicated`] in a cluster, and
-    /// [`Error::Closed`] once the core has stopped.
+    /// [`Error::Busy`] if one of the keys is only on disk, or a transaction holds locks on this core.
+    /// [`Error::WrongShard`] unless the keys share a shard of this core, [`Error::Replicated`] in a cluster,
+    /// and [`Error::Closed`] once the core has stopped. `work` has not run in these cases.
     ///
     /// # Panics
     ///
-    /// Panics if `work` calls `with` again.
-    pub fn with<T>(
+    /// Panics if `work` uses this `Local`.
+    pub fn try_run_on<T>(
         &self,
-        key: impl AsRef<[u8]>,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<T, Error> {
-        let token = self.handle.token_of(key.as_ref());
-        if self.handle.is_replicated() {
-            return Err(Error::Replicated);
-        }
+        let mut keys = keys.into_iter().peekable();
+        let token = self.handle.closure_token(keys.peek())?;
         if !self.owns_token(token) {
             return Err(Error::WrongShard);
         }
-        let done = self.attempt(token, |shard| {
-            shard.with_early_reply(|it| it.with_blocking_reads(|it| work(Shard::of(it))))
-        })?;
-        Ok(done.expect("a call with blocking reads never has to wait").result)
-    }
-
-    /// Writes multiple keys of a shard atomically, like [`Handle::transaction`]. It needs no hop if
-    /// this core owns the keys and the values that `work` reads are in memory. Otherwise `work` is
-    /// rerun through the core's mailbox.
-    #[doc = cancel_safety!(write)]
-    pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
-        &self,
-        key: impl AsRef<[u8]>,
-        work: impl Fn(&mut Shard) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, E> {
-        let key = key.as_ref();
-        self.handle.await_enqueued().await?;
-        let mut work = Guarded::new(work);
-        let run = |shard: &mut View| {
-            Ok(closure::transaction(shard, None, |it| work.get_mut()(Shard::of(it))))
-        };
-        match self.try_locally(Access::Any, key, run).await {
-            Some(result) => closure::release(result?),
-            None => self.handle.transaction(key, work.into_inner()).await,
+        if !self.shard_access.is_uncontended(token, Access::Any) {
+            return Err(Error::Busy);
         }
+        let done = self.attempt(token, |view| {
+            keys.try_for_each(|key| view.check_in_memory(key.as_ref()))?;
+            Ok(view.with_early_reply(|it| it.with_blocking_reads(|it| work(Shard::of(it)))))
+        })?;
+        done.expect("a call with blocking reads never has to wait").result
     }
 
     /// Updates the value of a key atomically. See [`Handle::update`].

@@ -23,15 +23,15 @@ use crate::runtime::lifecycle::host::HostedCore;
 /// provides a descriptor for the thread's own `poll` or `epoll`. Alternatively,
 /// [`LocalCore::block_on`] drives the core while it runs a future.
 ///
-/// The other cores have their own threads. An engine with one core starts none.
+/// The other cores have their own threads.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut core = gridkv::Engine::builder().cores(1).storage("memory").open_local()?;
 /// let local = core.local().clone();
-/// let visits = local.with("visits", |shard| shard.increment(b"visits", 1))??;
+/// let visits = local.try_run_on(["visits"], |shard| shard.increment(b"visits", 1))??;
 /// assert_eq!(visits, 1);
-/// assert!(local.with("visits", |shard| shard.exists(b"visits"))??);
+/// assert!(local.try_run_on(["visits"], |shard| shard.exists(b"visits"))??);
 /// core.poll()?;                                        // serves other users of the store
 /// core.block_on(local.set("name", "Ada"))?;            // returns once the write is durable
 /// # drop(local);
@@ -71,7 +71,7 @@ impl LocalCore {
     }
 
     /// Returns direct access to this core's keys. Calls that may wait for the disk or another core
-    /// must run in [`LocalCore::block_on`]; [`Local::with`] never waits.
+    /// must run in [`LocalCore::block_on`]; [`Local::try_run_on`] never waits.
     #[must_use]
     pub fn local(&self) -> &Local {
         self.local.as_ref().expect("the shard access lives until drop")

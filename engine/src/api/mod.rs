@@ -8,6 +8,7 @@ pub(crate) mod blocking;
 #[cfg(feature = "node")]
 pub(crate) mod census;
 pub(crate) mod changes;
+pub(crate) mod database;
 pub(crate) mod engine;
 pub(crate) mod handle;
 pub(crate) mod health;
@@ -20,5 +21,6 @@ pub(crate) mod pubsub;
 pub(crate) mod scan;
 pub(crate) mod settings;
 pub(crate) mod single_flight;
-pub(crate) mod typed;
+pub(crate) mod table;
+pub(crate) mod transaction;
 pub(crate) mod value;

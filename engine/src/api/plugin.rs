@@ -97,7 +97,7 @@ pub(crate) trait Cluster: Send + Sync {
         budget: usize,
     ) -> BoxFuture<'a, Result<ScanStep<Token>, Error>>;
 
-    /// Runs one step of a scan in key order. Returns `None` if a member keeps no ordered index.
+    /// Runs one step of a scan in key order. Returns `None` if a member does not keep that order.
     fn scan_by_key<'a>(
         &self,
         handle: &'a Handle,

@@ -140,15 +140,6 @@ impl Builder {
         self
     }
 
-    /// Maintains an ordered index of all keys, so the cost of [`Keys::range`](crate::Keys::range)
-    /// is proportional to its result. The index holds a second copy of each key in memory, not
-    /// counted in `max_memory`. With `file`, all keys are read when the engine opens.
-    #[must_use]
-    pub fn ordered_index(mut self, is_enabled: bool) -> Self {
-        self.config.has_ordered_index = is_enabled;
-        self
-    }
-
     /// Calls `listener` for each key that is removed by expiry or eviction. In a cluster it is
     /// called on each replica for an expiry, and on one for an eviction.
     /// Use [`Handle::changes`] for writes and deletions.

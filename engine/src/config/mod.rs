@@ -22,18 +22,20 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gridkv_cluster::model::endpoint::Endpoint;
-use gridkv_cluster::model::token::database::DatabaseZero;
+pub use gridkv_cluster::model::endpoint::{Endpoint, ParseError};
+pub use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_core::account::RequestLimits;
 use gridkv_core::account::working_memory::WorkingLimits;
-use gridkv_core::pubsub::events::EventFlags;
-use gridkv_storage::disk::SyncMethod;
-use gridkv_storage::{Durability, Eviction, Retention};
+pub use gridkv_core::pubsub::events::EventFlags;
+pub use gridkv_storage::Eviction;
+pub use gridkv_storage::disk::SyncMethod;
+use gridkv_storage::{Durability, Retention};
 
 pub use self::address::ClientAddress;
 pub use self::cluster::{ClusterConfig, ClusterSecurity};
 pub use self::core_ports::CorePortsConfig;
 pub use self::options::{OPTIONS, OptionInfo};
+pub use self::snapshot_target::SnapshotTarget;
 use self::syntax::{OptionError, ParseResult};
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
 pub use self::uploads::UploadConfig;
@@ -152,8 +154,6 @@ pub struct Config {
     pub keyspace_events: EventFlags,
     /// Lets the embedded API read records in memory on the calling thread.
     pub has_shared_reads: bool,
-    /// Keeps an in-memory ordered index, so a range scan costs in proportion to its result.
-    pub has_ordered_index: bool,
     /// Pins each core to one CPU.
     pub is_pinned: bool,
     /// The I/O interface; `None` to use io_uring where it is available.
@@ -252,7 +252,6 @@ impl Default for Config {
             change_log: None,
             keyspace_events: EventFlags::default(),
             has_shared_reads: false,
-            has_ordered_index: false,
             is_pinned: true,
             runtime: None,
             idle: Idle::Auto,

@@ -173,9 +173,6 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "keyspace events for subscribers, as in notify-keyspace-events of Redis, such as KEA";
     Memory "shared_reads": "true|false" = "false", has_shared_reads: BOOLEAN,
         "let the embedded API read records in memory without contacting a core (true when embedded)";
-    Memory "ordered_index": "true|false" = "false", has_ordered_index: BOOLEAN,
-        "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
-         needed with lsm)";
     CPU "pinned": "true|false" = "true", is_pinned: BOOLEAN,
         "pin each core to one CPU (false also allows more cores than CPUs, for tests)";
     CPU "runtime": "auto|io_uring|portable" = "auto", runtime: RUNTIMES,

@@ -3,7 +3,7 @@
 
 use gridkv_core::shard::View;
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use gridkv_core::IS_IN_CLOSURE;
@@ -20,30 +20,12 @@ pub(crate) fn is_running() -> bool {
     IS_IN_CLOSURE.get()
 }
 
-/// The payload that unwinds a closure whose attempt is going to be repeated.
-struct Abandoned(Error);
-
-/// Ends the running attempt of a transaction if `error` is not meant for the application. Like a
-/// cancellation in salsa, this unwinds without calling the panic hook.
-#[cold]
-pub(crate) fn abandon_on(error: &Error) {
-    if matches!(error, Error::Busy | Error::Closed)
-        && cfg!(panic = "unwind")
-        && !std::thread::panicking()
-    {
-        resume_unwind(Box::new(Abandoned(error.clone())));
-    }
-}
-
 /// Runs a closure and converts a panic into an error with the given outcome.
 pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
     let was_running = IS_IN_CLOSURE.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_IN_CLOSURE.set(was_running);
     result.map_err(|panic| {
-        if let Some(Abandoned(error)) = panic.downcast_ref() {
-            return error.clone();
-        }
         let error = panic_error(&*panic, outcome);
         // The payload is the application's too, and so would be that of a second panic.
         catch_unwind(AssertUnwindSafe(|| drop(panic))).unwrap_or_else(std::mem::forget);
@@ -124,42 +106,4 @@ pub(crate) fn keep_expiry<T>(
         let (value, result) = change(current.value);
         (value.into(), result)
     }
-}
-
-/// The error of a transaction. The caller's thread converts it to the application's type.
-pub(crate) enum Abort<E> {
-    Store(Error),
-    Application(Guarded<E>),
-}
-
-impl<E> From<Error> for Abort<E> {
-    fn from(error: Error) -> Self {
-        Self::Store(error)
-    }
-}
-
-/// Runs a transaction on the keys that share the hash tag of `tag_key`, or else on any keys.
-pub(crate) fn transaction<T, E>(
-    view: &mut View,
-    tag_key: Option<&[u8]>,
-    work: impl FnOnce(&mut View) -> Result<T, E>,
-) -> Result<Guarded<T>, Abort<E>> {
-    let run = |view: &mut View| {
-        view.transaction(|view| {
-            let result = catch_panic(Outcome::NotApplied, || work(view))?;
-            result.map(Guarded::new).map_err(|error| Abort::Application(Guarded::new(error)))
-        })
-    };
-    match tag_key {
-        Some(key) => view.with_hash_tag(key, run),
-        None => view.with_any_key(run),
-    }
-}
-
-/// Returns the result of a [`transaction`] to the application.
-pub(crate) fn release<T, E: From<Error>>(result: Result<Guarded<T>, Abort<E>>) -> Result<T, E> {
-    result.map(Guarded::into_inner).map_err(|abort| match abort {
-        Abort::Store(error) => error.into(),
-        Abort::Application(error) => error.into_inner(),
-    })
 }

@@ -41,7 +41,7 @@ impl ConfigOverrides {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Config;
+    use crate::config::Config;
 
     #[test]
     fn rewrite_changes_only_the_changed_options() {

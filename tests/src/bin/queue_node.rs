@@ -22,10 +22,9 @@ fn work(store: &Blocking) -> Result<(), Error> {
     let (receipt, name) = (job.receipt(), job.payload().to_vec());
     // The other jobs are dropped.
     if fastrand::u8(..10) > 0 {
-        let is_repeated = store.transaction("jobs", move |shard| {
-            Ok::<_, Error>(
-                shard.queue("jobs").ack(receipt)? && !shard.unordered_set(DONE).insert(&name)?,
-            )
+        let is_repeated = store.transaction(async |tx| {
+            let is_first = tx.queue("jobs").ack(receipt).await?;
+            Ok::<_, Error>(is_first && !tx.unordered_set(DONE).insert(&name).await?)
         })?;
         if is_repeated {
             print_line(&format!("twice {}", job.id()));
@@ -37,9 +36,9 @@ fn work(store: &Blocking) -> Result<(), Error> {
 fn push(store: &Blocking, name: String) -> Result<(), Error> {
     let payload = name.clone();
     match fastrand::u8(..3) {
-        0 => store.queue("jobs").push(payload),
-        1 => store.queue("jobs").push_after(20 * PAUSE, payload),
-        _ => store.transaction("jobs", move |shard| shard.queue("jobs").push(&payload)),
+        0 => store.queue("jobs").push(payload).map(drop),
+        1 => store.queue("jobs").push_after(20 * PAUSE, payload).map(drop),
+        _ => store.transaction(async |tx| tx.queue("jobs").push(&payload).await),
     }?;
     print_line(&format!("pushed {name}"));
     Ok(())

@@ -5,10 +5,11 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use gridkv::Builder;
 use gridkv::storage::disk::{Buffer, Completion, DirectDisk, Disk, FileId, Op, OpId};
 use gridkv::storage::file::{FileOptions, FileStorage};
 use gridkv::storage::{Backend, OpenError, Options, Retention, Storage};
-use gridkv::{Builder, WallTime};
+use gridkv::value::WallTime;
 
 /// A gate shared by all shards of a node. It is initially open.
 #[derive(Clone, Debug, Default)]

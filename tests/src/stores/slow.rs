@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use gridkv::Builder;
+use gridkv::cores::{ShardRange, Token, TokenKey};
 use gridkv::storage::{
     Accepted, Applied, Backend, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats,
     Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket,
 };
-use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv::value::{Mutation, Version, WallTime};
 use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 

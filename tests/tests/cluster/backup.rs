@@ -154,7 +154,7 @@ fn member_snapshot_records_a_concurrent_flush() {
     let (_, manifest) = Directory::open_snapshot(snapshot_paths(&taken)[1].as_ref()).unwrap();
     // On a busy machine, the flush may occur after the cut.
     if flushed_at.as_millis() < manifest.cut.wall().as_millis().into() {
-        assert!(manifest.part.expect("a member's snapshot").cleared > gridkv::Version::ZERO);
+        assert!(manifest.part.expect("a member's snapshot").cleared > gridkv::value::Version::ZERO);
     }
 }
 

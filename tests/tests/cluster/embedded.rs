@@ -1,21 +1,21 @@
 //! The embedded API on a cluster whose nodes all run in this process.
 
-use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
+use gridkv::changes::Change;
 use gridkv::transport::{Encryption, Registry, Transport};
 use gridkv::{
-    Blocking, Builder, Change, Condition, Consistency, End, Engine, Error, Expiry, Handle,
-    SetOptions, SetOutcome,
+    Blocking, Builder, Condition, Consistency, End, Engine, Error, Expiry, Handle, SetOptions,
+    SetOutcome,
 };
 use gridkv_tests::check_operations;
 use gridkv_tests::checks::{check_collection_calls, check_queue};
 use gridkv_tests::cluster::free_address;
-use gridkv_tests::node::with;
+use gridkv_tests::node::{keys_with_prefix, with};
 use gridkv_tests::wait_for;
 
 /// Returns a builder for a cluster node that joins through `seed`.
@@ -84,11 +84,10 @@ fn check_calls(one: &Handle, other: &Handle, key: &str) {
     assert_eq!(results.take(entries.1), Ok(SetOutcome::ConditionFailed));
 }
 
-/// A range scan is sorted if all nodes maintain key order. If one does not, it still returns the
-/// same keys.
+/// A scan runs in key order if all nodes maintain it, and otherwise in token order.
 #[test]
 #[ignore = "slow"]
-fn range_has_the_same_keys_on_every_node() {
+fn scan_has_the_same_keys_on_every_node() {
     for storages in [["lsm", "lsm"], ["lsm", "memory"]] {
         let dir = tempfile::tempdir().unwrap();
         let seed = free_address();
@@ -104,15 +103,9 @@ fn range_has_the_same_keys_on_every_node() {
         // Together, these keys are too large for a single reply from a node.
         let long = |number: u32| [&vec![b'l'; 60_000], &key(number)[..]].concat();
         (0..150).for_each(|number| stores[0].set(long(number), "").unwrap());
-        let found: BTreeSet<_> =
-            stores[1].keys().unwrap().prefix("l").map(Result::unwrap).collect();
-        assert!(found.into_iter().eq((0..150).map(long)));
+        assert!(keys_with_prefix(&stores[1], "l").into_iter().eq((0..150).map(long)));
         for store in &stores {
-            let range = store.keys().unwrap().range(key(600)..key(900));
-            let found: Vec<Vec<u8>> = range.map(Result::unwrap).collect();
-            assert!(storages == ["lsm", "memory"] || found.is_sorted());
-            let found: BTreeSet<Vec<u8>> = found.into_iter().collect();
-            assert!(found.into_iter().eq((600..900).filter(|it| *it != 700).map(key)));
+            assert!(keys_with_prefix(store, "key:07").into_iter().eq((701..800).map(key)));
         }
         engines.into_iter().for_each(|engine| engine.shutdown().unwrap());
     }
@@ -129,12 +122,12 @@ fn two_engines_of_one_cluster_serve_same_keys() {
 
     // Both nodes hold replicas, and each reports the changes to its own.
     for engine in [&one, &other] {
-        let mut changes = engine.handle().blocking().changes().unwrap().prefix("followed");
+        let mut changes =
+            first.iter(engine.handle().changes().unwrap().prefix("followed")).unwrap();
         first.set("followed", "value").unwrap();
         assert!(matches!(changes.next(), Some(Change::Set { value, .. }) if value == b"value"));
     }
-    let keys: Result<BTreeSet<Vec<u8>>, Error> = first.keys().unwrap().collect();
-    assert_eq!(keys, Ok(BTreeSet::from([b"followed".to_vec(), b"key".to_vec()])));
+    assert_eq!(keys_with_prefix(&first, ""), [&b"followed"[..], b"key"]);
     assert_eq!(block_on(one.handle().members()).map(|it| it.len()), Ok(2));
 
     assert_eq!(second.get("key"), Ok(Some(b"0".to_vec())));
@@ -180,7 +173,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
         check_calls(&linearizable(&one), &linearizable(&other), &format!("both:{key}"));
     }
 
-    assert_eq!(first.run_on("key", |_| ()), Err(Error::Replicated));
+    assert_eq!(first.run_on(["key"], |_| ()), Err(Error::Replicated));
     assert_eq!(other.shutdown(), Ok(()));
     assert_eq!(one.shutdown(), Ok(()));
 }
@@ -274,14 +267,14 @@ fn enqueued_writes_keep_their_order() {
         [serving_stores([&one, &other]), [&one, &other].map(|it| it.handle().blocking())].concat()
     {
         for number in 0..20 {
-            store.enqueue_set("key", "text").unwrap();
-            store.enqueue_set("key", number.to_string()).unwrap();
-            store.enqueued().increment("key", 100).unwrap();
+            store.enqueued().set("key", "text").unwrap().detach();
+            store.enqueued().set("key", number.to_string()).unwrap().detach();
+            store.enqueued().increment("key", 100).unwrap().detach();
             assert_eq!(store.get("key"), Ok(Some((number + 100).to_string().into())));
             // A transaction has another consistency level.
-            store.enqueue_set("key", "0").unwrap();
-            store.enqueued().increment("key", 1).unwrap();
-            assert_eq!(store.transaction("key", |shard| shard.increment(b"key", 1)), Ok(2));
+            store.enqueued().set("key", "0").unwrap().detach();
+            store.enqueued().increment("key", 1).unwrap().detach();
+            assert_eq!(store.transaction(async |tx| tx.increment("key", 1).await), Ok(2));
         }
     }
 }
@@ -297,13 +290,13 @@ fn transactions_are_atomic_from_any_node() {
     let run = |engine: &Engine| {
         let store = engine.handle().blocking();
         for _ in 0..50 {
-            let difference = store.transaction("{t}", |shard| {
-                Ok::<_, Error>(shard.increment(b"{t}a", 1)? - shard.increment(b"{t}b", 1)?)
+            let difference = store.transaction(async |tx| {
+                Ok::<_, Error>(tx.increment("{t}a", 1).await? - tx.increment("{t}b", 1).await?)
             });
             assert_eq!(difference, Ok(0));
-            let failed = store.transaction("{t}", |shard| {
-                shard.set(b"{t}a", b"x")?;
-                shard.set(b"other", b"x")
+            let failed = store.transaction(async |tx| {
+                tx.set("{t}a", "x").await?;
+                tx.set("other", "x").await
             });
             assert_eq!(failed, Err(Error::WrongTag));
             let values = store.get_many(["{t}a", "{t}b"]).unwrap();
@@ -364,26 +357,25 @@ fn stopping_node_returns_undelivered_elements() {
         |key| block_on(poll_once(second.handle().sorted_set(key).receiver(End::Front).recv()));
     let expected: Vec<_> = keys().map(|key| Ok(cancel(key).is_none().into())).collect();
     second.shutdown().unwrap();
-    let counts = keys().map(|key| store.wait(first.handle().sorted_set(key).count()));
+    let counts = keys().map(|key| store.wait(first.handle().sorted_set(key).len()));
     assert_eq!(counts.collect::<Vec<_>>(), expected);
 }
 
 #[test]
 #[ignore = "slow"]
-fn cluster_scans_in_reverse() {
+fn transactions_are_ordinary_rust_on_replicas() {
     let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
-    let [first, second] =
-        [("1", seed, None), ("2", free_address(), Some(seed))].map(|(name, address, seed)| {
-            // Each write needs an election, which is slow on a busy machine.
-            let builder =
-                with(node(&root.path().join(name), address, seed), "request_timeout", "30s");
-            builder.ordered_index(true).open().unwrap()
-        });
-    let [store, _] = serving_stores([&first, &second]);
-    let keys = || (0..700).map(|it| format!("k:{it:03}").into_bytes());
-    keys().for_each(|key| _ = store.enqueue_set(key, "").unwrap());
-    let scanned = store.keys().unwrap().prefix("k:").rev().map(Result::unwrap);
-    let scanned: Vec<_> = scanned.map(String::from_utf8).collect();
-    assert_eq!(store.sync(), Ok(()));
-    assert_eq!(scanned, Vec::from_iter(keys().rev().map(String::from_utf8)));
+    let engines = [0, 1, 2].map(|index| {
+        let (address, join) = if index == 0 { (seed, None) } else { (free_address(), Some(seed)) };
+        let builder = Engine::builder().cores(2).data(root.path().join(index.to_string()));
+        with(builder.cluster(address).join(Vec::from_iter(join)), "request_timeout", "10s")
+            .open()
+            .unwrap()
+    });
+    let stores = engines.each_ref().map(Engine::handle);
+    stores.iter().for_each(|it| it.blocking().wait_ready().unwrap());
+    wait_for("three replicas", || {
+        block_on(stores[0].replicas_of("{t}")).is_ok_and(|it| it.len() == 3)
+    });
+    gridkv_tests::checks::transactions::check_all(&stores, "{t}");
 }

@@ -94,7 +94,7 @@ fn every_policy_evicts_only_eligible_keys() {
     subscriber.cmd("SUBSCRIBE __keyevent@0__:evicted");
     write(&mut client, 1_000..1_020, "a", "");
     client.cmd_ok("SET gridkv:keyspaces 0 EX 900");
-    for (policy, _) in gridkv::Eviction::NAMED[1..].iter().rev() {
+    for (policy, _) in gridkv::config::Eviction::NAMED[1..].iter().rev() {
         for mut admin in cluster.connect_all() {
             admin.cmd_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
         }

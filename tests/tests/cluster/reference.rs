@@ -8,7 +8,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use gridkv::OPTIONS;
+use gridkv::config::OPTIONS;
 use gridkv_core::commands::unsupported;
 use gridkv_core::resp::Value;
 use gridkv_tests::cluster::{Cluster, Spec};

@@ -43,7 +43,7 @@ fn concurrent_keys_commands_complete_on_cold_store() {
     let mut clients: Vec<_> = (0..4).map(|_| node.connect()).collect();
     clients.iter_mut().for_each(|client| client.send(&["KEYS", "*"]));
     let store = node.blocking();
-    assert_eq!(store.keys().unwrap().prefix("user:").count(), COUNT);
+    assert_eq!(gridkv_tests::node::keys_with_prefix(&store, "user:").len(), COUNT);
     for client in &mut clients {
         assert_eq!(items(&client.reply()).len(), COUNT);
     }
@@ -60,7 +60,7 @@ fn scan_stops_when_its_client_disconnects() {
     wait_for("a read starts", || !control.reads().is_empty());
     assert_eq!(other.call(&["CLIENT", "KILL", "ID", &id.to_string()]), Value::Integer(1));
     let store = node.blocking();
-    let mut scan = store.keys().unwrap();
+    let mut scan = store.iter(store.handle().keys()).unwrap();
     let scanner = std::thread::spawn(move || drop(scan.next()));
     keys.iter().for_each(|key| control.complete_read(key));
     scanner.join().unwrap();

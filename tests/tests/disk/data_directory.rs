@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use gridkv::{Engine, OpenError};
+use gridkv::Engine;
+use gridkv::error::OpenError;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
@@ -224,7 +225,7 @@ fn orderly_exit_keeps_all_data() {
 
 #[test]
 fn server_stores_on_disk_by_default() {
-    let config = gridkv::Config::default();
+    let config = gridkv::config::Config::default();
     assert_eq!(config.storage, "file");
     assert_eq!(config.durability, gridkv::Durability::Commit);
     let warning = "storage is memory: all keys are lost when this process exits";

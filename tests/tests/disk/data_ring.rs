@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ambassador::Delegate;
+use gridkv::Builder;
+use gridkv::error::OpenError;
 use gridkv::storage::backend::parts::*;
 use gridkv::storage::disk::{DirectDisk, Disk, FileId, Op, zeroed};
 use gridkv::storage::{Backend, MemoryStorage, Options, Retention};
-use gridkv::{Builder, OpenError};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::encode;
 use gridkv_tests::node::{Node, SHAPES, builder, with};

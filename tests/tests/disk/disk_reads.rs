@@ -246,7 +246,7 @@ fn api_calls_wait_for_the_disk() {
             assert!(matches!(outcome, SetOutcome::Written(_)));
             // Closures read from disk synchronously.
             control.put_on_disk(&key);
-            let value = store.run_on(&key, {
+            let value = store.run_on([&key], {
                 let key = key.clone();
                 move |shard| shard.get(key.as_bytes()).map(|it| it.map(<[u8]>::to_vec))
             });

@@ -1,9 +1,9 @@
 //! Replies to writes are sent only once the writes are durable.
 
 use futures_lite::future::block_on;
-use gridkv::{
-    Durability, Error, Handle, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version,
-};
+use gridkv::node::NodeId;
+use gridkv::value::{Timestamp, Version};
+use gridkv::{Durability, Error, Handle, Outcome, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, items, ok, simple, text, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
@@ -92,7 +92,7 @@ fn api_calls_return_once_durable() {
                 }),
                 spawn(|handle, key| {
                     let bytes = key.clone().into_bytes();
-                    handle.blocking().run_on(key, move |shard| shard.set(&bytes, b"value"))?
+                    handle.blocking().run_on([key], move |shard| shard.set(&bytes, b"value"))?
                 }),
             ];
             wait_until_held(&node, &control, before + 3);

@@ -1,6 +1,7 @@
 //! WAL segment sizes: the allowed values, the error message for other values, and larger writes.
 
-use gridkv::{Config, ConfigError, OpenError};
+use gridkv::config::{Config, ConfigError};
+use gridkv::error::OpenError;
 use gridkv_tests::assert_contains;
 use gridkv_tests::checks::{check_oversized, write_oversized};
 use gridkv_tests::client::text;

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use gridkv::{Blocking, Error, SnapshotError};
+use gridkv::node::SnapshotError;
+use gridkv::{Blocking, Error};
 use gridkv_tests::client::{Client, bulk, integer, report_field, simple, text};
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, with};

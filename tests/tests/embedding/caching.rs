@@ -5,7 +5,9 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, pending, poll_once, zip};
-use gridkv::{Error, Eviction, Expiry, RemovalCause, SetOptions};
+use gridkv::changes::RemovalCause;
+use gridkv::config::Eviction;
+use gridkv::{Error, Expiry, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
 
 #[test]
@@ -116,7 +118,7 @@ fn file_backend_keeps_keys_that_threads_read() {
         let node = Node::open(builder.max_memory(2 << 20, policy));
         let store = node.blocking();
         let write = |keys: std::ops::Range<usize>| {
-            keys.for_each(|key| drop(store.enqueue_set(key.to_string(), "v").unwrap()));
+            keys.for_each(|key| drop(store.enqueued().set(key.to_string(), "v").unwrap()));
             store.sync().unwrap();
         };
         let read = || (0..100).filter(|it| store.exists(it.to_string()).unwrap()).count();

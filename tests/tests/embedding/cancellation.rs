@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures_lite::future::block_on;
 use gridkv::End::{Back, Front};
-use gridkv::{Cursor, EntryId, Error, Expiry, Handle, SetOptions, Update};
+use gridkv::collections::EntryId;
+use gridkv::scan::Cursor;
+use gridkv::{Error, Expiry, Handle, SetOptions, Table, Update};
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::wait_for;
 
@@ -30,7 +32,7 @@ fn fill(store: &Handle) -> Result<(), Error> {
 
 /// Describes the keys, including what the next claim would return, without changing them.
 fn state(store: &Handle) -> String {
-    let describe = store.blocking().transaction("", |shard| {
+    let describe = store.blocking().run_on([""], |shard| {
         let lists = [shard.list("list").range(..)?, shard.list("other").range(..)?];
         let (sorted, jobs) =
             (shard.sorted_set("sorted").range(..)?, shard.queue("queue").counts()?);
@@ -41,7 +43,7 @@ fn state(store: &Handle) -> String {
             (shard.get("key")?, lists, sorted, jobs.total, is_undelivered)
         ))
     });
-    describe.expect("the engine is open")
+    describe.flatten().expect("the engine is open")
 }
 
 /// Polls `call` up to `poll_count` times, and drops it before or after the core has served the last
@@ -95,7 +97,7 @@ fn check<T>(node: &Node, leaves: Leaves, call: impl AsyncFn(&Handle) -> Result<T
 fn open(directory: &tempfile::TempDir) -> Node {
     let builder = builder(SHAPES[0]).storage("file").data(directory.path());
     // Reads then have await points too.
-    Node::open(builder.shared_reads(false).ordered_index(true))
+    Node::open(builder.shared_reads(false))
 }
 
 #[test]
@@ -115,8 +117,8 @@ fn cancel_safe_calls_leave_nothing() {
     check(node, leaves, async |it| it.inspect("key", <[u8]>::len).await);
     check(node, leaves, async |it| it.get_many(["key", "absent"]).await);
     check(node, leaves, async |it| it.list("list").range(..).await);
-    check(node, leaves, async |it| it.keyspace("space")?.get("key").await);
-    check(node, leaves, async |it| it.keyspace("space")?.prefix().await);
+    check(node, leaves, async |it| Table::<u8, u8>::in_keyspace("space").get(it, 1).await);
+    check(node, leaves, async |it| Table::<u8, u8>::in_keyspace("space").raw_key(it, 1).await);
     check(node, leaves, async |it| it.scan(Cursor::START, "").await);
     check(node, leaves, async |it| it.subscribe("channel").await.map(drop));
     check(node, leaves, async |it| it.sync().await);
@@ -144,16 +146,16 @@ fn other_calls_take_effect_as_a_whole() {
     check(node, leaves, async |it| {
         it.enqueued().list("list").move_to(Back, "other", Back).await?.await
     });
-    check(node, leaves, async |it| it.enqueue_set("key", "2").await?.await);
+    check(node, leaves, async |it| it.enqueued().set("key", "2").await?.await);
     check(node, leaves, async |it| it.update_with("key", |_| (Update::Delete, ())).await);
     check(node, leaves, async |it| it.once("id").increment("key", 1).await);
-    check(node, leaves, async |it| it.run_on("key", |shard| shard.delete("key")).await);
+    check(node, leaves, async |it| it.run_on(["key"], |shard| shard.delete("key")).await);
     check(node, leaves, async |it| {
         it.spawn_on("key", async |it| it.delete("key").await).await?.await
     });
     check(node, leaves, async |it| it.clear().await);
     check(node, leaves, async |it| {
-        it.transaction("key", |shard| shard.delete("key").and_then(|_| shard.delete("list"))).await
+        it.transaction(async |tx| tx.delete("key").await.and(tx.delete("list").await)).await
     });
 }
 
@@ -162,6 +164,7 @@ fn cancelled_ack_removes_or_releases_the_job() {
     let node = Node::on_one_core();
     let store = node.handle();
     let queue = node.blocking().queue("queue").with_timeout(Duration::MAX);
+    let queue = queue.with_backoff(Duration::ZERO..=Duration::ZERO);
     for (poll_count, is_early) in (0..3).flat_map(|it| [(it, true), (it, false)]) {
         queue.push("a").unwrap();
         interrupt(&store, queue.claim().unwrap().ack(), poll_count, is_early);

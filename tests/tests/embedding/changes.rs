@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_lite::StreamExt;
 use futures_lite::future::block_on;
-use gridkv::{Change, ChangeCursor, Engine, Error, Expiry, SetOptions};
+use gridkv::changes::{Change, ChangeCursor};
+use gridkv::{Engine, Error, Expiry, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
 
 /// The follower receives every change exactly once, in per-key order, for any mix of writers and
@@ -45,7 +46,7 @@ fn follower_mirrors_the_store() {
                 });
             }
         });
-        let keys: Vec<Vec<u8>> = store.blocking().keys().unwrap().map(Result::unwrap).collect();
+        let keys: Vec<Vec<u8>> = gridkv_tests::node::keys_with_prefix(&store.blocking(), "");
         let values = store.blocking().get_many(&keys).unwrap();
         node.stop();
         let mirror = follower.join().unwrap();
@@ -67,24 +68,30 @@ fn follower_resumes_and_learns_of_gaps() {
         Some(Change::Set { key, .. }) => String::from_utf8(key).unwrap(),
         other => panic!("{other:?}"),
     };
-    let mut changes = store.changes().unwrap();
+    let mut changes = engine.handle().changes().unwrap();
     ["a", "b", "other:c", "d"].iter().for_each(|key| set(key));
-    assert_eq!(key_of(changes.next()), "a");
+    assert_eq!(key_of(block_on(changes.next())), "a");
     let cursor: ChangeCursor = changes.cursor().to_string().parse().unwrap();
-    assert_eq!(key_of(changes.next()), "b");
-    let mut resumed = store.changes_since(&cursor).unwrap();
-    assert_eq!([key_of(resumed.next()), key_of(resumed.next())], ["b", "other:c"]);
-    let mut filtered = store.changes_since(&cursor).unwrap().prefix("other:").prefix("");
-    assert_eq!((key_of(filtered.next()), filtered.try_next()), ("other:c".to_owned(), None));
+    assert_eq!(key_of(block_on(changes.next())), "b");
+    let mut resumed = engine.handle().changes_since(&cursor).unwrap();
+    assert_eq!(
+        [key_of(block_on(resumed.next())), key_of(block_on(resumed.next()))],
+        ["b", "other:c"]
+    );
+    let mut filtered = engine.handle().changes_since(&cursor).unwrap().prefix("other:").prefix("");
+    assert_eq!(
+        (key_of(block_on(filtered.next())), filtered.try_next()),
+        ("other:c".to_owned(), None)
+    );
 
     store.clear().unwrap();
-    assert_eq!(filtered.next(), Some(Change::Cleared { shard: 0 }));
+    assert_eq!(block_on(filtered.next()), Some(Change::Cleared { shard: 0 }));
     // Write more changes than the change log retains.
     (0..5_000).for_each(|number| set(&format!("other:{number}")));
-    assert_eq!(filtered.next(), Some(Change::Lagged { shard: 0 }));
-    let mut rest = vec![key_of(filtered.next())];
+    assert_eq!(block_on(filtered.next()), Some(Change::Lagged { shard: 0 }));
+    let mut rest = vec![key_of(block_on(filtered.next()))];
     while rest.last().is_some_and(|key| key != "other:4999") {
-        rest.push(key_of(filtered.next()));
+        rest.push(key_of(block_on(filtered.next())));
     }
     let retained = 5_000 - rest.len()..5_000;
     assert!(retained.start > 0 && rest.len() > 100, "{retained:?}");
@@ -93,10 +100,13 @@ fn follower_resumes_and_learns_of_gaps() {
 
     // A new engine instance has no record of the changes in between.
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
-    let mut changes = engine.handle().blocking().changes_since(&cursor).unwrap();
-    assert_eq!((changes.next(), changes.try_next()), (Some(Change::Lagged { shard: 0 }), None));
+    let mut changes = engine.handle().changes_since(&cursor).unwrap();
+    assert_eq!(
+        (block_on(changes.next()), changes.try_next()),
+        (Some(Change::Lagged { shard: 0 }), None)
+    );
     engine.shutdown().unwrap();
-    assert_eq!(changes.next(), None, "the stream ends at shutdown");
+    assert_eq!(block_on(changes.next()), None, "the stream ends at shutdown");
 }
 
 #[test]
@@ -106,16 +116,19 @@ fn durable_changes_are_shown_at_any_durability() {
         let builder = Engine::builder().data(directory.path()).cores(1).change_log(1 << 20);
         let engine = builder.set("durability", durability).unwrap().open().unwrap();
         let store = engine.handle().blocking();
-        let mut changes = store.changes().unwrap();
+        let mut changes = engine.handle().changes().unwrap();
         let expiry = Expiry::After(Duration::from_secs(100));
         let options = SetOptions::default().with_expiry(expiry);
         store.set_with("key", "value", options).unwrap();
-        let Some(Change::Set { version, expires_at: Some(_), .. }) = changes.next() else {
+        let Some(Change::Set { version, expires_at: Some(_), .. }) = block_on(changes.next())
+        else {
             panic!("expected a set with an expiry")
         };
         assert_eq!(store.get_versioned("key").unwrap().map(|it| it.version), Some(version));
         assert_eq!(store.take("key"), Ok(Some(b"value".to_vec())));
-        assert!(matches!(changes.next(), Some(Change::Deleted { key, .. }) if key == b"key"));
+        assert!(
+            matches!(block_on(changes.next()), Some(Change::Deleted { key, .. }) if key == b"key")
+        );
         engine.shutdown().unwrap();
     }
 }
@@ -125,7 +138,7 @@ fn durable_changes_are_shown_at_any_durability() {
 fn running_tasks_writes_reach_followers() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(1 << 20).open().unwrap();
     let store = engine.handle();
-    let mut changes = store.changes().unwrap();
+    let mut changes = engine.handle().changes().unwrap();
     let task = store.spawn_on("key", |local| async move {
         local.set("key", "value").await?;
         local.stopping().await;
@@ -149,9 +162,9 @@ fn busy_shard_does_not_starve_the_others() {
     let builder = Engine::builder().storage("memory").cores(1).shards(2).change_log(1 << 20);
     let engine = builder.open().unwrap();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
-    let mut changes = store.changes().unwrap();
+    let mut changes = engine.handle().changes().unwrap();
     (0..100).for_each(|number| store.set(number.to_string(), "value").unwrap());
-    let mut next_shard = || match changes.next() {
+    let mut next_shard = || match block_on(changes.next()) {
         Some(Change::Set { key, .. }) => handle.shard_of(key),
         other => panic!("{other:?}"),
     };

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{End, Engine, Error, Expiry, Outcome, Shard, Update};
+use gridkv::cores::Shard;
+use gridkv::{End, Engine, Error, Expiry, Outcome, Update};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::stores::slow::Control;
 
@@ -25,9 +26,7 @@ fn panic_drops_staged_writes_and_spares_the_store() {
         store.set("key", "whole").unwrap();
         let nested = |shard: &mut Shard| shard.transaction(write_and_panic);
         assert_eq!(store.update("key", |_| panic!("on purpose")), panicked(Outcome::NotApplied));
-        assert_eq!(store.transaction("key", write_and_panic), panicked(Outcome::NotApplied));
-        assert_eq!(store.transaction("key", nested), panicked(Outcome::NotApplied));
-        assert_eq!(store.run_on("key", nested).map(drop), panicked(Outcome::Unknown));
+        assert_eq!(store.run_on(["key"], nested).map(drop), panicked(Outcome::Unknown));
         assert_eq!(store.run_on_all(nested).map(drop), panicked(Outcome::Unknown));
         assert_eq!(store.take("key"), Ok(Some(b"whole".to_vec())));
         assert_eq!(store.increment("another tag", 1), Ok(1));
@@ -36,7 +35,7 @@ fn panic_drops_staged_writes_and_spares_the_store() {
 
 #[test]
 fn future_polled_in_a_closure_fails_immediately() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let (store, inner) = (node.blocking(), node.handle());
     store.set("key", "value").unwrap();
     let calls = move |_: &mut Shard| {
@@ -44,7 +43,7 @@ fn future_polled_in_a_closure_fails_immediately() {
         batch.get("key");
         (block_on(inner.get("key")), batch.run_blocking().check())
     };
-    assert_eq!(store.run_on("key", calls), Ok((Err(Error::OnCore), Err(Error::OnCore))));
+    assert_eq!(store.run_on(["key"], calls), Ok((Err(Error::OnCore), Err(Error::OnCore))));
 }
 
 #[test]
@@ -52,50 +51,43 @@ fn transaction_spans_any_keys_of_a_node() {
     for node in Node::of_each_shape() {
         let (store, keys) = (node.blocking(), node.keys_per_shard(2));
         let write = |fails: bool| {
-            let keys = keys.clone();
-            store.transaction("", move |shard| {
-                // A panic would be reported as an error.
-                keys.iter().for_each(|key| _ = shard.list(key).push(End::Back, "a").unwrap());
-                shard.transaction(|shard| {
-                    keys.iter().try_for_each(|key| shard.expire(key, Expiry::Never).map(drop))
-                })?;
+            store.transaction(async |tx| {
+                for key in &keys {
+                    tx.list(key).push(End::Back, "a").await?;
+                    tx.expire(key, Expiry::Never).await?;
+                }
                 if fails { Err(Error::Overflow) } else { Ok(()) }
             })
         };
         assert_eq!((write(true), write(false)), (Err(Error::Overflow), Ok(())));
-        assert!(keys.iter().all(|key| store.list(key).count() == Ok(1)));
+        assert!(keys.iter().all(|key| store.list(key).len() == Ok(1)));
         let last = keys.last().unwrap();
         assert_eq!(store.list(&keys[0]).move_to(End::Back, last, End::Back), Ok(Some("a".into())));
-        assert_eq!(store.list(last).count(), Ok(2));
+        assert_eq!(store.list(last).len(), Ok(2));
     }
 }
 
 #[test]
-fn transaction_never_sees_that_it_must_wait() {
+fn closure_starts_once_its_keys_are_loaded() {
     let control = Control::default();
-    let node = Node::open(control.install(builder(SHAPES[1])));
-    let (store, keys) = (node.blocking(), node.keys_per_shard(1));
+    let node = Node::open(control.install(builder(SHAPES[0])));
+    let (handle, store, keys) = (node.handle(), node.blocking(), ["a", "b"]);
     keys.iter().for_each(|key| store.set(key, "1").unwrap());
     keys.iter().for_each(|key| control.put_on_disk(key));
-    let (report, seen) = std::sync::mpsc::channel();
-    let home = keys[0].clone();
-    let add = move |shard: &mut Shard| {
-        keys.iter()
-            .for_each(|key| report.send(shard.transaction(|it| it.increment(key, 1))).unwrap());
-        Ok::<_, Error>(())
-    };
-    let call = std::thread::spawn(move || store.transaction(home, add));
-    gridkv_tests::wait_for("the transaction ends", || {
-        control.complete_all_reads();
-        call.is_finished()
-    });
-    assert_eq!((call.join().unwrap(), Vec::from_iter(seen)), (Ok(()), vec![Ok(2), Ok(2)]));
+    let task = handle.spawn_on("a", async move |local| local.try_run_on(keys, |_| ()));
+    assert_eq!(block_on(async { task.await?.await? }), Err(Error::Busy));
+    let mut call = Box::pin(handle.run_on(keys, move |it| keys.map(|key| it.increment(key, 1))));
+    assert!(block_on(poll_once(&mut call)).is_none());
+    gridkv_tests::wait_for("both are being read", || control.reads().len() == 2);
+    assert_eq!(store.increment("the core is free", 1), Ok(1));
+    control.complete_all_reads();
+    assert_eq!(block_on(call), Ok([Ok(2), Ok(2)]));
 }
 
 #[test]
 fn update_gets_the_time_and_sets_the_expiry() {
     const HOUR: Duration = Duration::from_secs(3_600);
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let store = node.blocking();
     let set = |expiry| {
         store
@@ -127,7 +119,7 @@ fn values_are_aligned_and_large_ones_not_copied() {
         Ok::<_, Error>(())
     };
     let node = Node::on_one_core();
-    assert_eq!(node.blocking().run_on("", check), Ok(Ok(())));
+    assert_eq!(node.blocking().run_on([""], check), Ok(Ok(())));
 }
 
 #[test]
@@ -170,16 +162,16 @@ fn panic_in_destructor_spares_the_core() {
     let store = node.handle();
     let release = crate::block_core(&store, "");
     // The calls are cancelled, so the core drops both their closures and their results.
-    let [a, b, c] = [PanicOnDrop, PanicOnDrop, PanicOnDrop];
+    let [a, c] = [PanicOnDrop, PanicOnDrop];
     block_on(async {
         poll_once(store.update("key", move |_| (None, a.clone()))).await;
-        poll_once(store.transaction("key", move |_| Ok::<_, Error>(b.clone()))).await;
         poll_once(store.run_on_all(move |_| c.clone())).await;
-        poll_once(store.run_on("key", |_| PanicOnDrop)).await;
+        poll_once(store.run_on(["key"], |_| PanicOnDrop)).await;
         poll_once(store.spawn_on("key", async |_| PanicOnDrop)).await;
     });
     drop(release);
-    let panicked = store.blocking().run_on("key", |_| -> u8 { std::panic::panic_any(PanicOnDrop) });
+    let panicked =
+        store.blocking().run_on(["key"], |_| -> u8 { std::panic::panic_any(PanicOnDrop) });
     assert!(matches!(panicked, Err(Error::Panicked { .. })), "{panicked:?}");
     assert_eq!(store.blocking().set("key", "value"), Ok(()));
 }
@@ -190,7 +182,7 @@ fn engine_can_be_dropped_on_its_core() {
     let open = || Engine::builder().cores(1).storage("file").data(directory.path()).open();
     let engine = open().unwrap();
     let store = engine.handle().blocking();
-    assert_eq!(store.run_on("key", move |_| engine.shutdown()), Ok(Ok(())));
+    assert_eq!(store.run_on(["key"], move |_| engine.shutdown()), Ok(Ok(())));
     let engine = gridkv_tests::wait_for_some("the directory is unlocked", || open().ok());
     let store = engine.handle().blocking();
     assert_eq!(store.update("key", move |_| (None, engine.core_count())), Ok(1));

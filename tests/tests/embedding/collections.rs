@@ -20,13 +20,13 @@ fn long_call_lets_other_calls_run() {
     let node = Node::on_one_core();
     let (handle, store) = (node.handle(), node.blocking());
     gridkv_tests::pages::fill(&mut node.connect(), "RPUSH jobs", 0..200, 500);
-    block_on(handle.run_on("jobs", |shard| shard.view().set_step_work(1))).unwrap();
+    block_on(handle.run_on(["jobs"], |shard| shard.view().set_step_work(1))).unwrap();
     // The core is held before and after the start of the call.
     let hold = || {
         let (release, gate) = std::sync::mpsc::channel::<()>();
         let (notify, started) = std::sync::mpsc::channel();
         assert!(
-            block_on(poll_once(handle.run_on("other", move |_| (notify.send(()), gate.recv()))))
+            block_on(poll_once(handle.run_on(["other"], move |_| (notify.send(()), gate.recv()))))
                 .is_none()
         );
         (release, started)
@@ -55,11 +55,13 @@ fn each_store_has_all_operations() {
     check_operations!(handle.enqueued(), |reply| block_on(reply).and_then(block_on));
     check_operations!(blocking.enqueued(), |reply| reply.and_then(block_on));
     check_operations!(handle.database(3).unwrap(), |reply| block_on(reply));
-    check_operations!(handle.keyspace("space").unwrap(), |reply| block_on(reply));
-    let in_transaction = blocking.transaction("", |shard| {
-        check_operations!(*shard, |reply| reply);
-        Ok::<_, Error>(())
+    let in_transaction = blocking.transaction(|tx| {
+        Box::pin(async move {
+            check_operations!(tx, |reply| reply.await);
+            Ok::<_, Error>(())
+        })
     });
+    assert_eq!(blocking.run_on(["{t}"], |shard| check_operations!(*shard, |reply| reply)), Ok(()));
     assert_eq!(in_transaction, Ok(()));
     let mut batch = handle.batch();
     check_operations!(batch, |entry| std::mem::replace(&mut batch, handle.batch())
@@ -75,20 +77,6 @@ fn batch_keeps_moves_in_order() {
     keys.windows(2).for_each(|it| _ = batch.list(&it[0]).move_to(End::Back, &it[1], End::Back));
     let last = batch.list(&keys[4]).range(..);
     assert_eq!(batch.run_blocking().take(last), Ok(vec!["199".into()]));
-}
-
-#[test]
-fn only_additions_create_a_keyspace() {
-    let node = Node::on_one_core();
-    let (store, space) = (node.blocking(), node.handle().keyspace("space").unwrap());
-    assert_eq!(store.wait(space.list("list").pop(End::Back)), Ok(None));
-    assert_eq!(store.wait(space.hash("hash").count()), Ok(0));
-    assert_eq!(store.stats().unwrap().key_count, 0);
-    let list = space.list("list");
-    for _ in 0..2 {
-        assert_eq!(store.wait(list.push(End::Back, "a")), Ok(1));
-        assert_eq!(store.wait(node.handle().drop_keyspace("space")), Ok(true));
-    }
 }
 
 /// Polls `recv` until it waits for a change. Each of its steps ends within two calls of the only core.
@@ -121,7 +109,7 @@ fn receiver_wakes_for_a_push_and_shutdown() {
 #[test]
 fn undelivered_element_is_returned_to_a_full_store() {
     let builder = Engine::builder().cores(1).storage("memory");
-    let engine = builder.max_memory(1 << 20, gridkv::Eviction::Refuse).open().unwrap();
+    let engine = builder.max_memory(1 << 20, gridkv::config::Eviction::Refuse).open().unwrap();
     let (store, element) = (engine.handle(), [7; 4_000]);
     let (list, sorted) = (store.list("list"), store.sorted_set("sorted"));
     block_on(list.push(End::Back, element)).unwrap();
@@ -135,7 +123,7 @@ fn undelivered_element_is_returned_to_a_full_store() {
     assert!((0..100_000).any(|key| block_on(store.set(key.to_string(), [0; 500])).is_err()));
     drop(pops);
     store.blocking().sync().unwrap();
-    assert_eq!((block_on(list.count()), block_on(sorted.count())), (Ok(1), Ok(1)));
+    assert_eq!((block_on(list.len()), block_on(sorted.len())), (Ok(1), Ok(1)));
 }
 
 #[test]
@@ -156,7 +144,7 @@ fn undelivered_elements_are_returned() {
     };
     // The future is dropped after its pop has completed.
     let (pop, _) = cancel();
-    assert_eq!(store.blocking().run_on("", |shard| shard.list("list").count()), Ok(Ok(4)));
+    assert_eq!(store.blocking().run_on([""], |shard| shard.list("list").len()), Ok(Ok(4)));
     drop(pop);
     store.blocking().sync().unwrap();
     assert_eq!(block_on(list.range(0..1)).unwrap(), [b"a"]);
@@ -170,7 +158,7 @@ fn undelivered_elements_are_returned() {
     engine.shutdown().unwrap();
     assert_eq!(block_on(survivor), Err(Error::Closed));
     let engine = open();
-    assert_eq!(block_on(engine.handle().list("list").count()), Ok(5));
+    assert_eq!(block_on(engine.handle().list("list").len()), Ok(5));
     assert_eq!(
         block_on(engine.handle().sorted_set("sorted").rank_and_score("a")),
         Ok(Some((0, 1.5)))

@@ -342,7 +342,7 @@ fn slow_core_delays_only_its_callers() {
     let (blocked, is_blocked) = channel();
     let key = slow_key.clone();
     let blocker = std::thread::spawn(move || {
-        store.run_on(key, move |_| (blocked.send(()), released.recv())).map(drop)
+        store.run_on([key], move |_| (blocked.send(()), released.recv())).map(drop)
     });
     is_blocked.recv().unwrap();
     // Only the clients of the unblocked core get replies.
@@ -379,7 +379,7 @@ fn cores_are_pinned_as_configured() {
     let all = cpu_count();
     for (is_pinned, expected) in [(true, 1), (false, all)] {
         let node = Node::open(builder(SHAPES[1]).pinned(is_pinned));
-        let found = node.blocking().run_on("key", move |_| cpu_count());
+        let found = node.blocking().run_on(["key"], move |_| cpu_count());
         assert_eq!(found, Ok(expected));
         node.stop();
     }
@@ -395,7 +395,7 @@ fn library_has_conservative_defaults() {
     assert_eq!(engine.core_count(), 1);
     assert_eq!((engine.listen_address(), engine.admin_address()), (None, None));
     let allowed = || rustix::thread::sched_getaffinity(None).unwrap().count();
-    assert_eq!(engine.handle().blocking().run_on("", move |_| allowed()), Ok(allowed()));
+    assert_eq!(engine.handle().blocking().run_on([""], move |_| allowed()), Ok(allowed()));
     let portable = builder().set("runtime", "portable").unwrap().open().unwrap();
-    assert_eq!(portable.runtime(), gridkv::RuntimeKind::Portable);
+    assert_eq!(portable.runtime(), gridkv::config::RuntimeKind::Portable);
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use gridkv::{
-    Builder, Condition, Cursor, Engine, Error, Eviction, Expiry, Handle, OpenError, Outcome,
-    SetOptions, SetOutcome, Shard,
-};
+use gridkv::config::Eviction;
+use gridkv::cores::Shard;
+use gridkv::error::OpenError;
+use gridkv::scan::Cursor;
+use gridkv::{Builder, Condition, Engine, Error, Expiry, Handle, Outcome, SetOptions, SetOutcome};
 use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use gridkv_tests::wait_for;
 
@@ -97,7 +98,7 @@ async fn check_api(store: Handle, prefix: &'static str) {
         (Ok(7), Ok(true), Ok(()))
     );
     assert_eq!((results.take(found), results.take(absent)), (Ok(Some(b"7".to_vec())), Ok(None)));
-    let sum = store.run_on(key("n"), {
+    let sum = store.run_on([key("n")], {
         let key = key("n");
         move |shard| (0..100).map(|_| shard.increment(key.as_bytes(), 1).unwrap_or(0)).max()
     });
@@ -144,7 +145,7 @@ fn scan_returns_each_stable_key_once() {
         let blocking = blocking.clone();
         move || names("new").iter().for_each(|key| blocking.set(key, "value").unwrap())
     });
-    let found: Vec<_> = blocking.keys().unwrap().prefix("stays:").map(Result::unwrap).collect();
+    let found: Vec<_> = gridkv_tests::node::keys_with_prefix(&blocking, "stays:");
     let text = |key: Vec<u8>| String::from_utf8(key).unwrap();
     assert_eq!(found.len(), 20_000);
     assert_eq!(found.into_iter().map(text).collect::<BTreeSet<_>>(), names("stays"));
@@ -238,7 +239,7 @@ fn call_respects_its_timeout() {
             blocked.send(()).unwrap();
             released.recv()
         };
-        let blocker = scope.spawn(|| store.run_on("key", block));
+        let blocker = scope.spawn(|| store.run_on(["key"], block));
         is_blocked.recv().unwrap();
         let (read, write) = (timed.get("never read"), timed.set("key", "second"));
         assert_eq!(read, Err(Error::TimedOut { outcome: Outcome::NotApplied }));
@@ -260,7 +261,7 @@ fn calls_after_shutdown_fail_clearly() {
     assert_eq!(blocking.get("key"), Err(Error::Closed));
     assert_eq!(blocking.set("key", "value"), Err(Error::Closed));
     assert_eq!(blocking.delete("key"), Err(Error::Closed));
-    assert_eq!(blocking.run_on("key", |_| ()), Err(Error::Closed));
+    assert_eq!(blocking.run_on(["key"], |_| ()), Err(Error::Closed));
     assert_eq!(blocking.stats().map(|_| ()), Err(Error::Closed));
     assert_eq!(block_on(store.get_many(["key"])), Err(Error::Closed));
     assert_eq!(Error::Closed.outcome(), Outcome::NotApplied);

@@ -14,7 +14,7 @@ fn handle_reads_its_own_writes() {
     let node = Node::on_one_core();
     let (store, other) = (node.handle(), node.handle());
     let release = block_core(&store, "");
-    store.blocking().enqueue_set("key", "value").unwrap();
+    store.blocking().enqueued().set("key", "value").unwrap().detach();
     assert_eq!(block_on(poll_once(store.get("key"))), None, "clones share their pending writes");
     let failed = block_on(store.enqueued().increment("key", 1)).unwrap();
     assert_eq!(block_on(poll_once(other.get("key"))), Some(Ok(None)));
@@ -58,7 +58,8 @@ fn large_values_apply_backpressure() {
     let node = Node::on_one_core();
     let store = node.handle();
     let release = block_core(&store, "");
-    let enqueue = || Box::pin(store.enqueue_set("key", vec![0; 1 << 20]));
+    let enqueued = store.enqueued();
+    let enqueue = || Box::pin(enqueued.set("key", vec![0; 1 << 20]));
     assert_eq!(std::iter::from_fn(|| block_on(poll_once(enqueue()))).take(99).count(), 16);
     let (mut waiting, mut release) = (enqueue(), Some(release));
     // Only a notification polls the call again.
@@ -80,7 +81,8 @@ fn call_behind_slow_work_gets_current_time() {
     store
         .enqueued()
         .set_with("key", "", SetOptions::default().with_expiry(Expiry::After(hour)))
-        .unwrap();
+        .unwrap()
+        .detach();
     drop(release);
     assert!(store.get_versioned("key").unwrap().unwrap().expires_at >= Some((start + hour).into()));
 }
@@ -106,8 +108,8 @@ fn calls_on_several_keys_follow_enqueued_writes() {
     let waited = [
         waits_for_enqueued(async |it| it.sync().await),
         waits_for_enqueued(async |it| it.clear().await),
-        waits_for_enqueued(async |it| it.transaction("{t}", |it| it.set(b"{t}n", b"9")).await),
-        waits_for_enqueued(async |it| it.run_on("{t}", |_| ()).await),
+        waits_for_enqueued(async |it| it.transaction(async |tx| tx.set("{t}n", "9").await).await),
+        waits_for_enqueued(async |it| it.run_on(["{t}"], |_| ()).await),
         waits_for_enqueued(async |it| it.run_on_all(|_| ()).await),
         waits_for_enqueued(async |it| it.spawn_on("{t}", async |_| ()).await),
         waits_for_enqueued(async |it| it.list("l").move_to(End::Back, "{t}n", End::Back).await),
@@ -119,7 +121,7 @@ fn calls_on_several_keys_follow_enqueued_writes() {
 
 #[test]
 fn sync_reports_errors_of_dropped_tickets() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let store = node.blocking();
     store.set("key", "text").unwrap();
     drop(store.enqueued().increment("key", 1));

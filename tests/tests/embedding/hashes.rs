@@ -1,6 +1,8 @@
 //! Hashes and pub/sub in the embedded API.
 
-use gridkv::{Change, Error, FieldMap};
+use gridkv::Error;
+use gridkv::changes::Change;
+use gridkv::collections::FieldMap;
 use gridkv_tests::DEADLINE;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
@@ -9,7 +11,8 @@ fn hashes_are_shared_with_clients_and_followers() {
     let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
     let (store, mut client) = (node.blocking(), node.connect());
     assert_eq!([store.get("h"), store.get("h")], [Ok(None), Ok(None)]);
-    let (hash, mut changes) = (node.handle().hash("h"), store.changes().unwrap());
+    let (hash, mut changes) =
+        (node.handle().hash("h"), store.iter(store.handle().changes().unwrap()).unwrap());
     assert_eq!(store.wait(hash.set_all([("a", "1"), ("b", "x")])), Ok(2));
     assert_eq!((store.get("h"), store.exists("h")), (Err(Error::WrongType), Ok(true)));
     assert_eq!(client.cmd_text("HINCRBY h a 1"), "2");
@@ -17,7 +20,7 @@ fn hashes_are_shared_with_clients_and_followers() {
     let expected = FieldMap::from([("a".into(), "2".into()), ("b".into(), "x".into())]);
     assert_eq!(store.wait(hash.all()).as_ref(), Ok(&expected));
     assert!(matches!(changes.nth(1), Some(Change::Hash { fields, .. }) if fields == expected));
-    assert_eq!(store.run_on("h", |shard| shard.hash(b"h").delete(b"b")), Ok(Ok(true)));
+    assert_eq!(store.run_on(["h"], |shard| shard.hash(b"h").delete(b"b")), Ok(Ok(true)));
     assert_eq!((store.wait(hash.delete("a")), store.exists("h")), (Ok(true), Ok(false)));
     store.set("h", "string").unwrap();
     assert_eq!(store.wait(hash.get("a")), Err(Error::WrongType));
@@ -25,7 +28,7 @@ fn hashes_are_shared_with_clients_and_followers() {
 
 #[test]
 fn messages_pass_between_api_and_clients() {
-    let node = Node::on_two_cores();
+    let node = Node::cold();
     let handle = node.handle();
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     let store = handle.blocking();

@@ -1,13 +1,14 @@
 //! Keyspaces: isolation, listing, and instant drop.
 
-use gridkv::{Engine, Error, Eviction, Handle, Keyspace};
+use gridkv::config::Eviction;
+use gridkv::{Engine, Error, Handle, Table};
 use gridkv_tests::wait_for;
 
+type Keyspace = Table<String, String>;
+
 fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
-    let prefix = store.blocking().wait(keyspace.prefix()).expect("the keyspace is created");
-    let key = |number: usize| [&prefix[..], number.to_string().as_bytes()].concat();
     let batch = store.batch();
-    (0..count).for_each(|number| _ = batch.set(key(number), "v"));
+    (0..count).for_each(|number| _ = keyspace.set(&batch, number.to_string(), "v"));
     assert_eq!(batch.run_blocking().check(), Ok(()));
 }
 
@@ -15,25 +16,23 @@ fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
 fn dropped_keyspace_is_empty_immediately() {
     let engine = Engine::builder().cores(2).storage("memory").open().unwrap();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
-    let [old, kept] = ["old", "kept"].map(|name| handle.keyspace(name).unwrap());
-    assert_eq!(store.wait(old.get("7")), Ok(None));
+    let [old, kept] = ["old", "kept"].map(Keyspace::in_keyspace);
+    assert_eq!(old.get(&store, "7"), Ok(None));
     assert_eq!(store.wait(handle.keyspaces()), Ok(vec![]));
     fill(&handle, &old, 5_000);
     fill(&handle, &kept, 1_000);
-    assert_eq!(store.wait(old.get("7")), Ok(Some(b"v".to_vec())));
+    assert_eq!(old.get(&store, "7"), Ok(Some("v".into())));
     assert_eq!(store.get("7"), Ok(None));
 
     assert_eq!(store.wait(handle.drop_keyspace("old")), Ok(true));
-    assert_eq!(store.wait(old.get("7")), Ok(None));
+    assert_eq!(old.get(&store, "7"), Ok(None));
     assert_eq!(store.wait(handle.keyspaces()).unwrap(), ["kept"]);
     assert_eq!(store.wait(handle.drop_keyspace("old")), Ok(false));
     // The sweep of its former keys is still in progress.
-    assert_eq!(store.wait(old.increment("7", 2)), Ok(2));
+    assert_eq!(old.set(&store, "7", "2"), Ok(()));
     wait_for("the dropped keys are freed", || store.stats().unwrap().key_count == 1_002);
-    let mut entries = store.wait(old.entries("")).unwrap();
-    assert_eq!(store.wait(entries.next()), Ok(Some((b"7".to_vec(), b"2".to_vec()))));
-    assert_eq!(store.wait(entries.next()), Ok(None));
-    assert_eq!(store.wait(kept.delete("7")), Ok(true));
+    assert!(store.iter(old.entries(&handle)).unwrap().eq([Ok(("7".into(), "2".into()))]));
+    assert_eq!(kept.delete(&store, "7"), Ok(true));
 }
 
 #[test]
@@ -43,8 +42,8 @@ fn sweep_resumes_after_a_restart() {
     let open = || Engine::builder().data(directory.path().join("data")).open().unwrap();
     let engine = open();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
-    fill(&handle, &handle.keyspace("old").unwrap(), 10_000);
-    fill(&handle, &handle.keyspace("kept").unwrap(), 10);
+    fill(&handle, &Keyspace::in_keyspace("old"), 10_000);
+    fill(&handle, &Keyspace::in_keyspace("kept"), 10);
     store.wait(handle.drop_keyspace("old")).unwrap();
     engine.shutdown().unwrap();
 
@@ -60,21 +59,37 @@ fn sweep_resumes_after_a_restart() {
 fn keyspace_outlasts_the_loss_of_its_catalog() {
     let builder = Engine::builder().storage("cache").max_memory(8 << 20, Eviction::Random);
     let engine = builder.open().unwrap();
-    let (handle, store) = (engine.handle(), engine.handle().blocking());
-    let keyspace = handle.keyspace("cached").unwrap();
-    store.wait(keyspace.set("key", "v")).unwrap();
+    let (store, keyspace) = (engine.handle().blocking(), Keyspace::in_keyspace("cached"));
+    keyspace.set(&store, "key", "v").unwrap();
     assert_eq!(store.delete("gridkv:keyspaces"), Ok(true));
-    assert_eq!(store.wait(keyspace.get("key")), Ok(Some(b"v".to_vec())));
+    assert_eq!(keyspace.get(&store, "key"), Ok(Some("v".into())));
     store.clear().unwrap();
-    store.wait(keyspace.set("key", "w")).unwrap();
+    keyspace.set(&store, "key", "w").unwrap();
     assert_eq!(store.exists("gridkv:keyspaces"), Ok(true));
+}
+
+#[test]
+fn drop_restarts_a_transaction_on_its_keyspace() {
+    let node = gridkv_tests::node::Node::cold();
+    let (store, keyspace) = (node.blocking(), Keyspace::in_keyspace("space"));
+    assert_eq!((keyspace.delete(&store, "0"), store.stats().unwrap().key_count), (Ok(false), 0));
+    fill(store.handle(), &keyspace, 2);
+    let read = async |tx: gridkv::Transaction| {
+        let first = keyspace.get(&tx, "0").await?;
+        if first.is_some() {
+            store.handle().drop_keyspace("space").await?;
+        }
+        Ok::<_, Error>([first, keyspace.get(&tx, "1").await?])
+    };
+    assert_eq!(store.transaction(read), Ok([None, None]));
 }
 
 #[test]
 fn keyspace_names_are_checked() {
     let engine = Engine::builder().storage("memory").open().unwrap();
     for name in ["", "two\nlines", &"x".repeat(65)] {
-        assert!(matches!(engine.handle().keyspace(name), Err(Error::Keyspace(_))), "{name}");
+        let found = Keyspace::in_keyspace(name).get(&engine.handle().blocking(), "key");
+        assert!(matches!(found, Err(Error::Keyspace(_))), "{name}");
     }
 }
 
@@ -93,14 +108,14 @@ fn drop_on_one_node_holds_on_another() {
     for handle in [&one, &other] {
         store.wait(handle.wait_ready()).unwrap();
     }
-    let [local, remote] = [&one, &other].map(|it| it.keyspace("shared").unwrap());
-    wait_for("both nodes take writes", || store.wait(local.set("key", "v")).is_ok());
+    let shared = Keyspace::in_keyspace("shared");
+    wait_for("both nodes take writes", || shared.set(&store, "key", "v").is_ok());
     wait_for("the other node reads it", || {
-        store.wait(remote.get("key")) == Ok(Some(b"v".to_vec()))
+        shared.get(&other.blocking(), "key") == Ok(Some("v".into()))
     });
     wait_for("it is dropped", || store.wait(other.drop_keyspace("shared")).is_ok());
     wait_for("it is empty", || {
-        store.wait(local.get("key")).inspect(|it| assert!(it.is_none())).is_ok()
+        shared.get(&store, "key").inspect(|it| assert!(it.is_none())).is_ok()
     });
     wait_for("its key is freed", || store.stats().unwrap().key_count == 1);
 }

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, LocalCore, OpenError, Shard};
+use gridkv::cores::{LocalCore, Shard};
+use gridkv::error::OpenError;
+use gridkv::{Engine, Error};
 use gridkv_tests::client::{Client, bulk, report_field};
 use gridkv_tests::node::{SHAPES, builder, with};
 use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
@@ -55,7 +57,7 @@ fn local_core_shares_keys_with_other_threads() {
         let address = core.engine().listen_address().unwrap();
         let store = core.engine().handle().blocking();
         let (local, key) = (core.local().clone(), local_key(&core));
-        assert_eq!(local.with(&key, |shard| shard.set(key.as_bytes(), b"12")), Ok(Ok(())));
+        assert_eq!(local.try_run_on([&key], |shard| shard.set(key.as_bytes(), b"12")), Ok(Ok(())));
         std::thread::scope(|scope| {
             let other = scope.spawn(|| {
                 let mut clients: Vec<_> = (0..4).map(|_| Client::connect(address)).collect();
@@ -66,7 +68,7 @@ fn local_core_shares_keys_with_other_threads() {
                 }
                 assert_eq!(store.append(&key, "345"), Ok(5));
             });
-            while local.with(&key, |shard| value_len(shard, &key)) != Ok(Ok(Some(5))) {
+            while local.try_run_on([&key], |shard| value_len(shard, &key)) != Ok(Ok(Some(5))) {
                 let has_work = core.poll().unwrap().is_zero();
                 assert!(has_work || wants_poll(&core, Duration::from_secs(20)), "missed wakeup");
             }
@@ -100,7 +102,7 @@ fn local_cores_writes_survive_reopening() {
     });
     assert_eq!(written, Ok(2_000));
     // Do not wait for this write to become durable.
-    assert_eq!(local.with(&key, |shard| shard.set(key.as_bytes(), b"last")), Ok(Ok(())));
+    assert_eq!(local.try_run_on([&key], |shard| shard.set(key.as_bytes(), b"last")), Ok(Ok(())));
     drop((local, core));
     let engine = open().open().unwrap();
     let store = engine.handle().blocking();
@@ -122,7 +124,8 @@ fn local_core_runs_the_services_tasks() {
         .open_local()
         .unwrap();
     let local = core.local().clone();
-    let count = || local.with("runs", |shard| shard.increment(b"runs", 0)).unwrap().unwrap();
+    let count =
+        || local.try_run_on(["runs"], |shard| shard.increment(b"runs", 0)).unwrap().unwrap();
     while count() < 10 {
         let timeout = core.poll().unwrap();
         wants_poll(&core, timeout);

@@ -13,12 +13,14 @@ mod keyspaces;
 mod local_core;
 mod on_cores;
 mod once;
+mod prefixes;
 mod queues;
-mod ranges;
 mod resharding;
 mod several_keys;
 mod shared_reads;
 mod shutdown;
+mod tables;
+mod transactions;
 
 use std::sync::mpsc::{Sender, channel};
 
@@ -36,7 +38,7 @@ fn block_core(handle: &Handle, key: &str) -> Sender<()> {
     let (store, key) = (handle.blocking(), key.to_owned());
     let (blocked, is_blocked) = channel();
     let (release, released) = channel();
-    std::thread::spawn(move || store.run_on(key, move |_| (blocked.send(()), released.recv())));
+    std::thread::spawn(move || store.run_on([key], move |_| (blocked.send(()), released.recv())));
     is_blocked.recv().expect("the core runs the closure");
     release
 }

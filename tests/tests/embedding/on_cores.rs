@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard};
+use gridkv::cores::Shard;
+use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::bulk;
 use gridkv_tests::node::{Node, SHAPES, builder};
@@ -28,8 +29,9 @@ fn tasks_and_clients_see_each_others_writes() {
                 for _ in 0..99 {
                     local.increment(&name, 1).await?;
                 }
-                let len = local
-                    .with(&name, |shard| shard.get(name.as_bytes()).map(|it| it.map(<[u8]>::len)));
+                let len = local.try_run_on([&name], |shard| {
+                    shard.get(name.as_bytes()).map(|it| it.map(<[u8]>::len))
+                });
                 // Keys of other cores are accessed through the handle.
                 local.set("elsewhere", "too").await?;
                 len?
@@ -44,12 +46,12 @@ fn tasks_and_clients_see_each_others_writes() {
 /// Clients are served while a task waits. Direct access to another core's key fails immediately.
 #[test]
 fn waiting_task_neither_blocks_nor_crosses_cores() {
-    let node = Node::on_two_cores();
+    let node = Node::cold();
     let keys = node.key_per_shard();
     let (local_key, remote_key) = (keys[0].clone(), keys[1].clone());
     let handle = node.handle();
     let task = handle.spawn_on(local_key.clone(), |local| async move {
-        let result = local.with(&remote_key, |_| ());
+        let result = local.try_run_on([&remote_key], |_| ());
         while local.get(&local_key).await? != Some(b"go".to_vec()) {
             local.sleep(Duration::from_millis(1)).await;
         }
@@ -67,7 +69,7 @@ fn waiting_task_neither_blocks_nor_crosses_cores() {
 /// A panic stops only the task itself, and a task keeps running after its handle is dropped.
 #[test]
 fn task_panics_alone_and_survives_dropped_handle() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let store = node.handle();
     let task = store.spawn_on("key", |_| async { panic!("on purpose") });
     let panicked = Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown };
@@ -81,10 +83,10 @@ fn task_panics_alone_and_survives_dropped_handle() {
 /// A blocking call on a core would deadlock, because the core would wait for itself.
 #[test]
 fn call_that_blocks_is_refused_on_a_core() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let (store, blocking) = (node.handle(), node.blocking());
     let other = blocking.clone();
-    assert_eq!(blocking.run_on("key", move |_| other.get("key")), Ok(Err(Error::OnCore)));
+    assert_eq!(blocking.run_on(["key"], move |_| other.get("key")), Ok(Err(Error::OnCore)));
     let task = store.spawn_on("key", |_| async move { blocking.get("key") });
     assert_eq!(block_on(async { task.await?.await? }), Err(Error::OnCore));
 }
@@ -154,7 +156,7 @@ fn service_runs_on_each_core_until_engine_stops() {
 /// This includes the staged writes of an unfinished transaction.
 #[test]
 fn panicking_task_leaves_the_shard_unchanged() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let store = node.handle();
     let task = store.spawn_on("key", |local| async move {
         let write = |shard: &mut Shard| {
@@ -162,7 +164,7 @@ fn panicking_task_leaves_the_shard_unchanged() {
             assert!(shard.get(b"key")?.is_none(), "on purpose");
             Ok::<_, Error>(())
         };
-        local.with("key", |shard| shard.transaction(write))
+        local.try_run_on(["key"], |shard| shard.transaction(write))
     });
     let panicked = Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown };
     assert_eq!(block_on(async { task.await?.await }), Err(panicked));
@@ -170,7 +172,10 @@ fn panicking_task_leaves_the_shard_unchanged() {
     assert_eq!(client.cmd("GET key"), Value::Null);
     client.cmd_ok("SET key whole");
     let store = store.blocking();
-    assert_eq!(store.run_on("key", |shard| shard.get(b"key").map(|it| it.is_some())), Ok(Ok(true)));
+    assert_eq!(
+        store.run_on(["key"], |shard| shard.get(b"key").map(|it| it.is_some())),
+        Ok(Ok(true))
+    );
 }
 
 /// The core is busy running the task, so it could never reply.

@@ -1,6 +1,8 @@
 //! Idempotent calls with a request ID, and the visibility of their stored replies.
 
-use gridkv::{Change, Condition, Error, Expiry, OnceRefusal, SetOptions, Update};
+use gridkv::changes::Change;
+use gridkv::error::OnceRefusal;
+use gridkv::{Condition, Error, Expiry, SetOptions, Update};
 use gridkv_tests::data::{on_disk, reopened, restore};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
@@ -58,8 +60,8 @@ fn stored_reply_is_restored_from_a_snapshot() {
 }
 
 #[test]
-fn stored_replies_are_neither_tracked_nor_indexed() {
-    let node = Node::start_with(SHAPES[0], &[("ordered_index", "true")]);
+fn stored_replies_are_neither_tracked_nor_listed() {
+    let node = Node::cold();
     let (mut client, mut tracker) = (node.connect(), node.connect());
     tracker.cmd("HELLO 3");
     tracker.cmd_ok("CLIENT TRACKING ON BCAST");
@@ -67,12 +69,12 @@ fn stored_replies_are_neither_tracked_nor_indexed() {
         client.cmd(&format!("GRIDKV ONCE id INCR {key}"));
         assert_eq!(tracker.reply_text(), format!("invalidate {key}"));
     }
-    assert_eq!(node.blocking().keys().unwrap().range("a"..).count(), 2);
+    assert_eq!(gridkv_tests::node::keys_with_prefix(&node.blocking(), "").len(), 2);
 }
 
 #[test]
 fn reserved_keys_cannot_be_written() {
-    let node = Node::on_two_cores();
+    let node = Node::cold();
     let (mut client, key) = (node.connect(), &b"\xffgridkv{ab}c"[..]);
     client.cmd_ok("SET k v");
     for line in [
@@ -103,7 +105,7 @@ fn reserved_keys_cannot_be_written() {
 fn followers_see_values_without_stored_replies() {
     let engine = with(builder(SHAPES[0]), "change_log", "1MiB").open().unwrap();
     let store = engine.handle().blocking();
-    let mut changes = store.changes().unwrap();
+    let mut changes = store.iter(store.handle().changes().unwrap()).unwrap();
     store.wait(engine.handle().once("id").increment("n", 5)).unwrap();
     assert!(matches!(changes.next(), Some(Change::Set { value, .. }) if value == b"5"));
     store.wait(engine.handle().once("id").increment_field("h", "f", 5)).unwrap();
@@ -113,7 +115,7 @@ fn followers_see_values_without_stored_replies() {
 
 #[test]
 fn id_grants_no_permissions_and_publishes_once() {
-    let node = Node::on_two_cores();
+    let node = Node::cold();
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     subscriber.cmd("SUBSCRIBE c");
     let script = "redis.call('publish', 'c', KEYS[1]) return redis.call('incr', KEYS[1])";

@@ -9,7 +9,9 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once, try_zip};
-use gridkv::{End, Engine, EntryId, Error, Eviction, Job};
+use gridkv::collections::EntryId;
+use gridkv::config::Eviction;
+use gridkv::{End, Engine, Error, Job};
 use gridkv_tests::checks::check_queue;
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::{Node, SHAPES, builder};
@@ -32,7 +34,7 @@ fn queue_works_on_every_shape() {
 
 #[test]
 fn redis_clients_can_push_and_inspect() {
-    let node = Node::on_two_cores();
+    let node = Node::cold();
     let (mut client, store) = (node.connect(), node.blocking().with_timeout(DEADLINE));
     let id = client.cmd_text("XADD {mail} * trace 7 payload hello");
     let job = store.queue("mail").claim().unwrap();
@@ -44,19 +46,19 @@ fn redis_clients_can_push_and_inspect() {
     assert!(store.queue("mail").try_claim().unwrap().is_none());
     assert_eq!(client.cmd_text("EXISTS {mail}:schedule"), "0");
 
-    let queue = node.handle().keyspace("space").unwrap().queue("mail");
+    let queue = node.handle().database(2).unwrap().queue("mail");
     store.wait(queue.push("other")).unwrap();
     assert_eq!(store.wait(queue.claim()).unwrap().payload(), b"other");
 }
 
 #[test]
 fn receipt_is_valid_only_in_its_queue() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let store = node.blocking();
-    let push = |shard: &mut gridkv::Shard| {
+    let push = |shard: &mut gridkv::cores::Shard| {
         Ok::<_, Error>([shard.queue("").push("a")?, shard.queue("}").push("b")?])
     };
-    let [first, second] = store.transaction("", push).unwrap();
+    let [first, second] = store.run_on([""], push).unwrap().unwrap();
     let job = store.queue("").claim().unwrap();
     assert_eq!([first, second], [job.id(); 2]);
     assert!(matches!(store.queue("}").ack(job.receipt()), Err(Error::InvalidArgument(_))));
@@ -83,7 +85,7 @@ fn delayed_jobs_do_not_block_ready_ones() {
 
 #[test]
 fn delay_is_independent_of_the_id() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let (mut client, queue) = (node.connect(), node.blocking().with_timeout(DEADLINE).queue("q"));
     client.cmd("XADD {q} 9000000000000-0 payload first");
     queue.push_after(Duration::from_millis(1), "second").unwrap();
@@ -97,7 +99,7 @@ fn delay_is_independent_of_the_id() {
 
 #[test]
 fn jobs_outlast_their_schedule() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let (store, queue) = (node.blocking(), node.blocking().queue("q").with_timeout(HOUR));
     queue.push_after(HOUR, "late").and_then(|_| queue.push("a")).unwrap();
     let mut jobs = vec![queue.claim().unwrap()];
@@ -114,13 +116,12 @@ fn jobs_outlast_their_schedule() {
 }
 
 #[test]
-fn waiters_follow_a_dropped_keyspace() {
-    let node = Node::on_two_cores();
-    let (store, space) =
-        (node.blocking().with_timeout(DEADLINE), node.handle().keyspace("space").unwrap());
-    let (queue, list, stream) = (space.queue("q"), space.list("l"), space.stream("s"));
+fn waiters_of_a_database_are_woken() {
+    let node = Node::cold();
+    let (store, database) =
+        (node.blocking().with_timeout(DEADLINE), node.handle().database(1).unwrap());
+    let (queue, list, stream) = (database.queue("q"), database.list("l"), database.stream("s"));
     let receiver = list.receiver(End::Front);
-    store.wait(space.set("key", "")).unwrap();
     let mut waiters = Box::pin(try_zip(
         try_zip(queue.claim(), receiver.recv()),
         stream.wait(EntryId::default(), 1),
@@ -129,7 +130,6 @@ fn waiters_follow_a_dropped_keyspace() {
         assert!(block_on(poll_once(&mut waiters)).is_none());
         store.sync().unwrap();
     }
-    assert_eq!(store.wait(node.handle().drop_keyspace("space")), Ok(true));
     store.wait(queue.push("a")).and_then(|_| store.wait(list.push(End::Back, "b"))).unwrap();
     store.wait(stream.add([("name", "c")])).unwrap();
     let ((job, element), entries) = store.wait(waiters).unwrap();
@@ -137,8 +137,35 @@ fn waiters_follow_a_dropped_keyspace() {
 }
 
 #[test]
+fn dropped_job_waits_for_its_backoff() {
+    let node = Node::cold();
+    let queue = node.blocking().with_timeout(DEADLINE).queue("jobs");
+    queue.push_value::<(u8, String)>((7, "a")).unwrap();
+    let job = queue.clone().with_backoff(HOUR..=HOUR).with_timeout(2 * HOUR).claim().unwrap();
+    assert_eq!(job.value(), Ok((7_u8, "a".to_owned())));
+    let due_at = || node.blocking().sorted_set("{jobs}:schedule").range(..).unwrap()[0].1;
+    let timeout_at = due_at();
+    drop(job);
+    wait_for("the job is rescheduled", || due_at() < timeout_at);
+    assert!(queue.try_claim().unwrap().is_none());
+}
+
+#[test]
+fn job_becomes_a_dead_letter_at_its_limit() {
+    let node = Node::cold();
+    let queue = node.blocking().with_timeout(DEADLINE).queue("jobs");
+    let queue = queue.with_backoff(Duration::ZERO..=Duration::ZERO).with_delivery_limit(2);
+    queue.push("bad").unwrap();
+    assert_eq!([(); 2].map(|()| queue.claim().unwrap().deliveries()), [1, 2]);
+    wait_for("it is moved", || {
+        queue.try_claim().unwrap().is_none() && queue.counts().unwrap().total == 0
+    });
+    assert_eq!(queue.dead_letters().claim().unwrap().payload(), b"bad");
+}
+
+#[test]
 fn failing_job_does_not_starve_the_others() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let queue = node.blocking().with_timeout(DEADLINE).queue("jobs");
     ["bad", "good"].iter().for_each(|job| _ = queue.push(job).unwrap());
     let payloads = [(); 3].map(|()| queue.claim().unwrap().payload().to_vec());
@@ -155,7 +182,7 @@ impl Wake for Counter {
 
 #[test]
 fn job_wakes_one_of_many_workers() {
-    let node = Node::on_one_core();
+    let node = Node::cold();
     let (store, counter) = (node.blocking(), Arc::new(Counter(AtomicUsize::new(0))));
     let (queues, waker) = (
         Vec::from_iter((0..100).map(|_| node.handle().queue("jobs"))),
@@ -189,7 +216,7 @@ fn shutdown_releases_jobs_and_wakes_workers() {
         (worker.join().unwrap(), block_on(job.ack())),
         (Err(Error::Closed), Err(Error::Closed))
     );
-    let job = open().handle().blocking().queue("jobs").try_claim().unwrap().unwrap();
+    let job = open().handle().blocking().with_timeout(DEADLINE).queue("jobs").claim().unwrap();
     assert_eq!(job.deliveries(), 2);
 }
 

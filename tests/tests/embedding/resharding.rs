@@ -48,8 +48,9 @@ fn prefix_scan_completes_after_a_restart() {
     assert_eq!(batch.run_blocking().check(), Ok(()));
     engine.shutdown().unwrap();
     let engine = open();
-    let found = engine.handle().blocking().keys().unwrap().prefix("session:00001234");
-    assert_eq!(found.map(Result::unwrap).count(), 10);
+    let found =
+        gridkv_tests::node::keys_with_prefix(&engine.handle().blocking(), "session:00001234");
+    assert_eq!(found.len(), 10);
 }
 
 /// Resharding with the `file` backend would find no records to copy.

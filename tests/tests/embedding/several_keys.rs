@@ -1,7 +1,8 @@
 //! Embedded API calls that write several keys atomically.
 
 use futures_lite::future::block_on;
-use gridkv::{Error, Shard};
+use gridkv::cores::Shard;
+use gridkv::{Error, Handle, Transaction};
 use gridkv_tests::node::{SHAPES, builder};
 
 use crate::with_small_cache;
@@ -23,32 +24,34 @@ impl From<Error> for TransferError {
     }
 }
 
-fn add(shard: &mut Shard, account: usize, amount: i64) -> Result<i64, Error> {
-    shard.update(format!("{{bank}}:{account}").as_bytes(), |value| {
-        let balance = value.map_or(INITIAL_BALANCE, |value| {
-            let digits = std::str::from_utf8(&value[PADDING.len()..]).expect("digits");
-            digits.parse().expect("a number")
-        });
-        let new = [&PADDING, (balance + amount).to_string().as_bytes()].concat();
-        (Some(new), balance + amount)
-    })
+async fn add(tx: &Transaction, account: usize, amount: i64) -> Result<i64, Error> {
+    let key = format!("bank:{account}");
+    let balance = tx.get(&key).await?.map_or(INITIAL_BALANCE, |value| {
+        let digits = std::str::from_utf8(&value[PADDING.len()..]).expect("digits");
+        digits.parse().expect("a number")
+    });
+    tx.set(&key, [&PADDING, (balance + amount).to_string().as_bytes()].concat()).await?;
+    Ok(balance + amount)
 }
 
 /// Transfers money unless the sender would be overdrawn. The receiver is credited before that
 /// check.
-fn transfer(
-    rng: &mut fastrand::Rng,
-) -> impl Fn(&mut Shard) -> Result<(), TransferError> + Send + use<> {
+async fn transfer(store: &Handle, rng: &mut fastrand::Rng) -> Result<(), TransferError> {
     let (from, to) = (rng.usize(..ACCOUNT_COUNT), rng.usize(..ACCOUNT_COUNT));
     let amount = rng.i64(1..60);
-    move |shard| {
-        add(shard, to, amount)?;
-        if add(shard, from, -amount)? < 0 { Err(TransferError::Overdrawn) } else { Ok(()) }
-    }
+    let work = async |tx| {
+        add(&tx, to, amount).await?;
+        if add(&tx, from, -amount).await? < 0 { Err(TransferError::Overdrawn) } else { Ok(()) }
+    };
+    store.transaction(work).await
 }
 
-fn total(shard: &mut Shard) -> Result<i64, Error> {
-    (0..ACCOUNT_COUNT).map(|account| add(shard, account, 0)).sum()
+async fn total(tx: Transaction) -> Result<i64, Error> {
+    let mut sum = 0;
+    for account in 0..ACCOUNT_COUNT {
+        sum += add(&tx, account, 0).await?;
+    }
+    Ok(sum)
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn transfers_conserve_the_total() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
-    assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
+    assert_eq!(blocking.transaction(total), Ok(TOTAL));
     let mut overdrawn_count = 0;
     std::thread::scope(|scope| {
         let threads = (0..2).map(|seed| {
@@ -69,7 +72,7 @@ fn transfers_conserve_the_total() {
             scope.spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(seed);
                 let results =
-                    (0..TRANSFER_COUNT).map(|_| blocking.transaction("{bank}", transfer(&mut rng)));
+                    (0..TRANSFER_COUNT).map(|_| block_on(transfer(blocking.handle(), &mut rng)));
                 results.filter(|result| *result == Err(TransferError::Overdrawn)).count()
             })
         });
@@ -77,15 +80,15 @@ fn transfers_conserve_the_total() {
         let task = store.spawn_on("{bank}", |local| async move {
             let mut rng = fastrand::Rng::with_seed(7);
             for _ in 0..TRANSFER_COUNT {
-                match local.transaction("{bank}", transfer(&mut rng)).await {
+                match transfer(local.handle(), &mut rng).await {
                     Ok(()) | Err(TransferError::Overdrawn) => {}
                     Err(TransferError::Store(error)) => return Err(error),
                 }
             }
-            local.transaction("{bank}", total).await
+            local.handle().transaction(total).await
         });
         for _ in 0..5 {
-            assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
+            assert_eq!(blocking.transaction(total), Ok(TOTAL));
         }
         assert_eq!(block_on(async { task.await?.await? }), Ok(TOTAL));
         overdrawn_count = threads.into_iter().map(|thread| thread.join().unwrap()).sum();
@@ -93,7 +96,7 @@ fn transfers_conserve_the_total() {
     assert!((1..2 * TRANSFER_COUNT).contains(&overdrawn_count), "{overdrawn_count} were refused");
     engine.shutdown().unwrap();
     let engine = open();
-    assert_eq!(engine.handle().blocking().transaction("{bank}", total), Ok(TOTAL));
+    assert_eq!(engine.handle().blocking().transaction(total), Ok(TOTAL));
     engine.shutdown().unwrap();
 }
 
@@ -115,9 +118,9 @@ fn nested_transaction_may_fail_alone() {
         assert_eq!(inner(shard, true), Err(Error::Overflow));
         shard.increment(b"{a}:inner", 10)
     };
-    assert_eq!(store.transaction("{a}", outer), Ok(11));
+    assert_eq!(store.run_on(["{a}"], move |shard| shard.transaction(outer)), Ok(Ok(11)));
     assert_eq!((count("{a}:outer"), count("{a}:inner")), (1, 11));
-    let failed = store.run_on("{a}", move |shard| {
+    let failed = store.run_on(["{a}"], move |shard| {
         shard.transaction(|shard| {
             outer(shard)?;
             shard.set(b"of another shard, perhaps", b"")?;

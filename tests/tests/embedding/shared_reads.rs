@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{Durability, Error, Eviction, Expiry, SetOptions};
+use gridkv::config::Eviction;
+use gridkv::{Durability, Error, Expiry, SetOptions};
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::stores::gated::DiskGate;
@@ -24,7 +25,7 @@ fn reads_need_no_core() {
         let (store, blocking) = (node.handle(), node.blocking());
         blocking.set("key", "value").unwrap();
         assert_eq!(blocking.get_many(["absent"]), Ok(vec![None]));
-        let record = blocking.run_on("", |shard| shard.get_versioned(b"key")).unwrap().unwrap();
+        let record = blocking.run_on([""], |shard| shard.get_versioned(b"key")).unwrap().unwrap();
         let release = block_core(&store, "");
         let values = poll_now(store.get_many(["key", "absent"]));
         assert_eq!(values, Some(vec![Some(b"value".to_vec()), None]), "{storage}");
@@ -49,7 +50,7 @@ fn keys_are_readable_without_a_first_read() {
     let keys = || (0..5_000_u32).map(|it| it.to_string());
     let load = store
         .blocking()
-        .run_on("", move |shard| keys().try_for_each(|it| shard.set(it.as_bytes(), b"1")));
+        .run_on([""], move |shard| keys().try_for_each(|it| shard.set(it.as_bytes(), b"1")));
     assert_eq!(load, Ok(Ok(())));
     let _release = block_core(&store, "");
     assert!(keys().all(|key| poll_now(store.exists(key)) == Some(true)));
@@ -60,7 +61,7 @@ fn unfinished_closure_hides_its_writes() {
     let node = Node::on_one_core();
     let store = node.handle();
     let reader = store.clone();
-    let seen = store.blocking().run_on("", move |shard| {
+    let seen = store.blocking().run_on([""], move |shard| {
         shard.set(b"key", b"1").unwrap();
         std::thread::spawn(move || poll_now(reader.get("key"))).join().unwrap()
     });
@@ -98,7 +99,7 @@ fn every_command_invalidates_the_keys_it_changes() {
             let lines = if is_multi { &["MULTI", request, "EXEC"][..] } else { &[request] };
             lines.iter().for_each(|line| drop(client.cmd(line)));
             let stored =
-                KEYS.map(|key| store.run_on(key, |shard| shard.get_versioned(key.as_bytes()))?);
+                KEYS.map(|key| store.run_on([key], |shard| shard.get_versioned(key.as_bytes()))?);
             assert_eq!(KEYS.map(|key| store.get_versioned(key)), stored, "{request}");
             changed_count += usize::from(stored != before);
         }
@@ -177,7 +178,7 @@ fn check_registers(node: Node, evicts: bool) {
                 0 => store.clear().unwrap(),
                 1..=8 => drop(store.take([key]).unwrap()),
                 9..30 => {
-                    store.transaction([key], move |it| it.set([key], value_of(state))).unwrap();
+                    store.transaction(async |tx| tx.set([key], value_of(state)).await).unwrap();
                 }
                 _ => store.set([key], value_of(state)).unwrap(),
             }
@@ -239,9 +240,9 @@ fn small_collections_need_no_core() {
     assert_eq!(poll_now(store.hash("hash").get("a")), Some(Some("1".into())));
     assert_eq!(poll_now(store.unordered_set("set").contains("a")), Some(true));
     assert_eq!(poll_now(store.sorted_set("sorted").rank_and_score_rev("a")), Some(Some((1, 1.0))));
-    assert_eq!(poll_now(store.sorted_set("absent").count()), Some(0));
+    assert_eq!(poll_now(store.sorted_set("absent").len()), Some(0));
     assert_eq!(poll_now(store.unordered_set("large").contains("1")), None);
-    assert_eq!(poll_now(store.unordered_set("sorted").count()), None, "the core reports errors");
+    assert_eq!(poll_now(store.unordered_set("sorted").len()), None, "the core reports errors");
 }
 
 /// Opens a node whose disk completes no write while the gate is closed.
@@ -271,7 +272,7 @@ fn reads_return_the_last_durable_version() {
             writer.append("appended", value),
         );
         _ = (writer.delete("deleted"), writer.hash("hash").set("a", value));
-        node.blocking().run_on("", |_| ()).unwrap();
+        node.blocking().run_on([""], |_| ()).unwrap();
     }
     for key in ["set", "deleted", "appended"] {
         assert_eq!(poll_now(store.get(key)), Some(Some(long.clone().into())), "{key}");
@@ -302,7 +303,9 @@ fn known_write_hides_the_last_durable_version() {
     let weak = SetOptions::default().with_durability(Durability::None);
     check_known_write(|node| _ = node.blocking().set_with("key", "2", weak).unwrap());
     check_known_write(|node| {
-        let task = async |local: gridkv::Local| local.with("key", |shard| shard.set("key", "2"));
+        let task = async |local: gridkv::cores::Local| {
+            local.try_run_on(["key"], |shard| shard.set("key", "2"))
+        };
         block_on(async { node.handle().spawn_on("key", task).await?.await?? }).unwrap();
     });
     check_known_write(|node| {

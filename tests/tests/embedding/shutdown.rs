@@ -1,7 +1,8 @@
 //! Work in progress is completed when a node shuts down.
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{Error, ShutdownError};
+use gridkv::Error;
+use gridkv::error::ShutdownError;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{encode, ok, simple};
 use gridkv_tests::node::{Node, SHAPES, builder, with};

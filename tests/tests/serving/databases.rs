@@ -119,7 +119,7 @@ fn export_and_api_see_all_databases() {
         &mut client,
         "SMEMBERS k => one; SELECT 0; GET k => zero; SELECT 12; GET k => twelve",
     );
-    let first = store.wait(async { twelve.entries("").await?.next().await });
+    let first = store.wait(gridkv::Table::with_prefix("").entries(&twelve).next());
     assert_eq!(first, Ok(Some((b"k".to_vec(), b"twelve".to_vec()))));
     assert!(node.handle().database(16).is_err());
 }

@@ -25,7 +25,7 @@ fn long_iteration_is_reported_with_its_cause() {
         let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
         let store = node.blocking();
         let stall = Duration::from_millis(200);
-        store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
+        store.run_on(["key"], move |_| std::thread::sleep(stall)).unwrap();
         // The closure's result is returned during the iteration, which is recorded only when it
         // ends.
         wait_for("the iteration has ended", || {

@@ -212,7 +212,7 @@ fn oversized_values_are_named_and_skipped() {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };
         let record = gridkv_core::commands::rdb::Value::String(vec![b'v'; len]);
         let key = format!("key:{number}");
-        writer.entry(&mut file, key.as_bytes(), &record, None, gridkv::WallTime::EPOCH);
+        writer.entry(&mut file, key.as_bytes(), &record, None, gridkv::value::WallTime::EPOCH);
     }
     writer.finish(&mut file);
     std::fs::write(&path, file).unwrap();

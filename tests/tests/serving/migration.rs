@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_core::commands::rdb::{self, Commands, Writer};
 use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;

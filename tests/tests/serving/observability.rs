@@ -72,7 +72,7 @@ fn slow_log_shows_waits_for_stalled_core() {
                 // time.
                 let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
                 while !is_done.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
-                    store.run_on(key, move |_| std::thread::sleep(stall)).unwrap();
+                    store.run_on([key], move |_| std::thread::sleep(stall)).unwrap();
                 }
             });
             let entry = wait_for_some("a wait was recorded", || {

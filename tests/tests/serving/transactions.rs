@@ -285,7 +285,7 @@ fn flush_never_splits_a_transaction() {
                 while !is_done.load(Ordering::Relaxed) {
                     let key = first.to_owned();
                     let seen =
-                        store.run_on(first, move |shard| shard.get(key.as_bytes()).map(drop));
+                        store.run_on([first], move |shard| shard.get(key.as_bytes()).map(drop));
                     assert_eq!(seen, Ok(Ok(())));
                 }
             });

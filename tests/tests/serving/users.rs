@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use gridkv::{Config, Engine};
+use gridkv::Engine;
+use gridkv::config::Config;
 use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::{Client, ReadEnd, error_text, flatten, items, ok, simple, text};

@@ -8,7 +8,7 @@ const ENGINE: &str = "engine/src/";
 const FOLDER_FILES_MAX: usize = 17;
 /// Each property of the simulator has a file.
 const LARGE_FOLDERS: [&str; 1] = ["tests/sim/src/properties"];
-const FEATURE_LINES_MAX: usize = 40;
+const FEATURE_LINES_MAX: usize = 42;
 /// Word budgets, as counted by `wc -w`. The generated reference does not count.
 const MANUAL_WORDS_MAX: usize = 28_000;
 const RESULTS_WORDS_MAX: usize = 4_000;

@@ -117,7 +117,13 @@ fn header_names_operations_and_sizes() {
 fn dump_provides_keys_and_aof_provides_requests() {
     let (mut writer, mut file) = (Writer::default(), Vec::new());
     writer.begin(&mut file);
-    writer.entry(&mut file, b"k", &Value::String(b"12345".to_vec()), None, gridkv::WallTime::EPOCH);
+    writer.entry(
+        &mut file,
+        b"k",
+        &Value::String(b"12345".to_vec()),
+        None,
+        gridkv::value::WallTime::EPOCH,
+    );
     writer.finish(&mut file);
     assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
     file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");

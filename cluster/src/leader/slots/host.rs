@@ -255,6 +255,11 @@ pub trait Request {
         &[]
     }
 
+    /// Returns true if its next command would only renew the reservation of its slot.
+    fn is_idle(&self) -> bool {
+        false
+    }
+
     /// Supplies the start of its reply, which the next [`Host::complete`] continues.
     fn start_reply(&mut self, bytes: Vec<u8>);
 

@@ -24,6 +24,8 @@ pub(super) const NANOS_PER_BYTE: u64 = 30;
 const BACKOFF_MILLIS_MAX: u64 = 20;
 /// Lengthens the backoff after the request timeout, when many slots may be retrying for seconds.
 const STALL_BACKOFF_FACTOR: u32 = 10;
+/// The interval at which a request that waits for its caller renews its reservation.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(2);
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
 /// Reports of progress extend the timeout of a request until this many have ended in a refusal. An election
@@ -317,6 +319,11 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.fail_first(error);
             }
             _ => self.reset_route(),
+        }
+        // An overloaded core has too few ticks to renew a reservation in time.
+        let is_idle = self.work.origin.requests.front().is_some_and(Request::is_idle);
+        if is_reserved && is_idle && !self.slots.is_overloaded {
+            self.work.origin.retry_at = self.now.at + RENEWAL_INTERVAL;
         }
         if has_large_receipt || (is_reserved && self.work.origin.requests.is_empty()) {
             self.request_sync();

@@ -408,6 +408,9 @@ impl Execution {
             view.batch.is_optimistic = false;
             // A pause also releases the records that were pinned for earlier steps.
             served.inspect_err(|_| _ = has_run.then(|| view.store().pause()))?;
+            if self.task.exchange().awaits_validation && !self.validate_so_far(view)? {
+                return Ok(false);
+            }
             if has_run && self.task.is_slice_spent(view) {
                 return Err(view.store().pause());
             }
@@ -416,7 +419,11 @@ impl Execution {
                 Step::Waiting => {}
                 Step::Paused => return Err(view.store().pause()),
                 Step::Starved => return Err(view.store().wait_for_capacity()),
-                Step::Done(output) => self.output = Some(output),
+                Step::Done(output) => {
+                    self.output = Some(output);
+                    // An earlier validation has not fetched the keys that were used after it.
+                    self.validation = Validation::default();
+                }
             }
         }
         if has_run && let Some(Ok(Output { writes, result: (part, reply), .. })) = &self.output {
@@ -437,6 +444,15 @@ impl Execution {
             }
         }
         Ok(true)
+    }
+
+    /// Returns true if the reads of a task that has not ended are current, at the cost of the new ones.
+    fn validate_so_far(&mut self, view: &mut View) -> Result<bool> {
+        self.fetch_used_keys(view)?;
+        self.validate_settled(view)?;
+        let is_valid = self.is_unchanged(view)?;
+        self.task.exchange().awaits_validation = !is_valid;
+        Ok(is_valid)
     }
 
     /// Serves the requests of the task. All missing records are requested together.

@@ -13,6 +13,7 @@ use super::equivalent::{EquivalentCommand, OwnedArgs};
 use crate::error::Error;
 use crate::reply_to::PartOutcome;
 use crate::resp::Value;
+use crate::shard::view::task_reads::Read;
 use crate::shard::{Shards, View};
 
 /// How a job accesses keys. This determines whether it goes through replication.
@@ -75,6 +76,11 @@ pub trait Job: Send {
     /// token.
     fn token(&self) -> Option<Token>;
 
+    /// Returns what the job of an embedded transaction knows in advance.
+    fn plan(&self) -> Option<&LockPlan> {
+        None
+    }
+
     /// Returns true if the job may be retried after waiting.
     fn is_retryable(&self) -> bool;
 
@@ -136,6 +142,19 @@ pub struct JobHeader {
     pub payload_bytes: usize,
     /// See [`Job::ordered_at`].
     pub ordered_at: Option<Level>,
+    /// See [`Job::plan`].
+    pub plan: Option<Box<LockPlan>>,
+}
+
+/// How the job of an embedded transaction acquires its keys.
+#[derive(Default)]
+pub struct LockPlan {
+    /// The keys that it waits for before it runs. Empty in a cluster, where it waits for their slot.
+    pub(crate) keys: Vec<Read>,
+    /// True if it uses no other key.
+    pub(crate) has_all_keys: bool,
+    /// True if its caller receives results before it ends, so they must be consistent at all times.
+    pub(crate) is_interactive: bool,
 }
 
 /// Stores the version of a write in the result.
@@ -163,6 +182,7 @@ impl JobHeader {
         level: Level::Quorum,
         payload_bytes: 0,
         ordered_at: None,
+        plan: None,
     };
 }
 
@@ -264,6 +284,10 @@ where
         Some(self.token)
     }
 
+    fn plan(&self) -> Option<&LockPlan> {
+        self.header.plan.as_deref()
+    }
+
     fn is_retryable(&self) -> bool {
         true
     }
@@ -348,6 +372,22 @@ pub fn scan_step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     keyless(JobKind::ScanStep, Access::Local, work)
+}
+
+/// Creates a job that may access any key of its core. It waits until no key is locked and `keys` are in
+/// memory, and then runs `work` once with the shard of `token`. That reads other records from disk
+/// synchronously.
+pub fn once_loaded<T: Send + 'static>(
+    (token, keys): (Token, Vec<Vec<u8>>),
+    work: impl FnOnce(&mut View) -> T + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
+    let mut work = Some(work);
+    let run = move |shards: &mut Shards| {
+        let view = shards.by_token(token);
+        view.load(keys.iter().map(Vec::as_slice))?;
+        Ok(view.with_blocking_reads(work.take().expect("the work runs once")))
+    };
+    keyless(JobKind::Retryable, Access::Any, run)
 }
 
 /// Creates a job that runs exactly once.

@@ -41,7 +41,7 @@ pub(crate) enum Step<T> {
     Waiting,
     /// It continues in the next event loop iteration.
     Paused,
-    /// It lacks a permit or memory. See [`Store::wait_for_capacity`](crate::shard::Store::wait_for_capacity).
+    /// It lacks a permit or memory, or waits for its caller. See [`Store::wait_for_capacity`](crate::shard::Store::wait_for_capacity).
     Starved,
     /// It has returned. It fails as a whole if it has exceeded its memory budget.
     Done(Result<Output<T>>),
@@ -109,6 +109,11 @@ impl<T: 'static> Task<T> {
         self.budget.on_task_ended();
     }
 
+    /// Returns true if the task has answered its caller since the previous call.
+    pub(crate) fn has_served_caller(&self) -> bool {
+        self.link.has_served_caller.take()
+    }
+
     pub(crate) fn exchange(&self) -> RefMut<'_, Exchange> {
         self.link.exchange.borrow_mut()
     }
@@ -172,10 +177,11 @@ impl<T: 'static> Task<T> {
             self.pauses_left =
                 self.pauses_left.saturating_sub((self.link.work.take() / PAUSE_WORK).max(1));
             let exchange = self.exchange();
-            if !exchange.wanted.is_empty() || exchange.query.is_some() {
+            if !exchange.wanted.is_empty() || exchange.query.is_some() || exchange.awaits_validation
+            {
                 return Step::Waiting;
             }
-            if !grant.cover(0, OnShortage::Wait, view.budget()) {
+            if self.link.awaits_caller.take() || !grant.cover(0, OnShortage::Wait, view.budget()) {
                 return Step::Starved;
             }
             if self.pauses_left == 0 || view.budget().clock().monotonic() >= ends_at {

@@ -272,14 +272,37 @@ impl Core {
     pub fn start_job(&mut self, job: Box<dyn Job>) {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer_job(job),
-            Access::Any if self.has_locks() => self.wait_for_locks(job),
+            Access::Any if self.must_lock(&*job) => self.wait_for_locks(job),
             _ => self.start_admitted(job),
         }
     }
 
-    /// Starts a job that may access any key, while some are locked.
+    /// Returns true if a job that may access any key cannot run inline now.
+    fn must_lock(&self, job: &dyn Job) -> bool {
+        let Some(plan) = job.plan() else { return self.has_locks() };
+        let shard_of = |token| self.shards.layout().shard_of(token);
+        let is_available = |token| {
+            job.token().map(shard_of) == Some(shard_of(token))
+                && !self.is_blocked(token, Access::Write)
+        };
+        plan.is_interactive
+            || self.locks.is_admission_closed()
+            || !plan.keys.iter().all(|it| is_available(it.token))
+            || (!plan.has_all_keys && self.has_locks())
+    }
+
+    /// Resumes the tasks that wait for their callers.
+    pub fn wake_tasks(&self) {
+        self.budget().on_task_ended();
+    }
+
+    /// Starts a job that may access any key, and cannot run inline.
     fn wait_for_locks(&mut self, job: Box<dyn Job>) {
-        if job.is_retryable() { self.begin_job(job) } else { self.locks.enqueue(Waiter::Job(job)) }
+        // A job with a key can run as a task. Any other is a closure of the application.
+        match job.token() {
+            Some(_) => self.begin_job(job),
+            None => self.locks.enqueue(Waiter::Job(job)),
+        }
     }
 
     /// Runs a job that need not wait for all locks to be released, or queues it behind earlier work

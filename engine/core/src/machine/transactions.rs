@@ -272,15 +272,17 @@ impl Core {
         self.advance_transactions();
     }
 
-    /// Runs the closure of a job as a transaction, which locks its keys as it uses them.
+    /// Runs a job as a transaction, which locks the keys of its plan, and others as it uses them.
     pub(super) fn begin_job(&mut self, job: Box<dyn Job>) {
         let mut transaction = Transaction::default();
         let has_key = job.token() == Some(self.shards.token_key().token(job.key()));
-        transaction.inner_keys.extend(has_key.then(|| job.key().to_vec()));
+        if has_key && job.plan().is_none() {
+            transaction.inner_keys.push(job.key().to_vec());
+        }
         let member = self.member(transaction, ReplyTarget::Job);
         let group = [Arc::clone(&member.transaction)].into();
         let mut execution = Execution::new(self.next_transaction_id(), group, &self.shards);
-        (execution.job, execution.access) = (Some(job), Access::Write);
+        execution.set_job(job, &self.shards);
         // This may be called while a branch advances, so the new one waits for its turn.
         self.register(execution, vec![member]);
     }

@@ -198,7 +198,7 @@ impl Store {
         self.hold_for_scan();
         match self.shard.replica.store_mut().scan_range(range, order, budget, self.shard.now, visit)
         {
-            None => Ok(self.shard.scan_index(range, order, budget, visit)),
+            None => Ok(None),
             Some(Step::Done(next)) => Ok(Some(next)),
             Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket)),
         }

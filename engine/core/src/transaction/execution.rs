@@ -131,7 +131,7 @@ pub(crate) struct Execution {
     pub(crate) id: TransactionId,
     /// Several if they would have waited for each other. They share their locks and their commit.
     pub(crate) transactions: Group,
-    /// A closure of the application, which runs instead of requests.
+    /// The calls of the embedded API that run instead of requests.
     pub(crate) job: Option<Box<dyn Job>>,
     /// [`Access::Any`] for a flush.
     pub(crate) access: Access,
@@ -214,6 +214,15 @@ impl Execution {
         }
         cores.into_iter().for_each(|core| _ = execution.participant(core));
         execution
+    }
+
+    /// Makes it run `job`. The keys of the job's plan count as declared.
+    pub(crate) fn set_job(&mut self, job: Box<dyn Job>, shards: &Shards) {
+        let keys = job.plan().into_iter().flat_map(|it| &it.keys);
+        self.found_keys = keys.map(|it| Read::new(it.key(), it.usage)).collect();
+        self.job = Some(job);
+        self.access = Access::Write;
+        self.plan(shards);
     }
 
     /// Creates a transaction that removes all keys. It is exclusive, so every other transaction is

@@ -223,6 +223,12 @@ impl<'s> SortedSet<'_, 's> {
         Ok(rank + u64::from(is_present && matches!(cut, Cut::AfterName(_))))
     }
 
+    /// Returns the number of members before `name` with the score 0, in one search.
+    pub(crate) fn count_before_unscored(&mut self, name: &[u8]) -> Result<u64> {
+        let key = order_key(&Reference::of(self.0)?, name, 0.0);
+        Ok(self.0.rank(ORDER, &key)?.0)
+    }
+
     /// Finds the first encoded member that is not `is_before`, by binary search. O(log^2 n).
     fn partition_point(&mut self, is_before: impl Fn(&[u8]) -> bool) -> Result<u64> {
         let (mut low, mut high) = (0_u64, self.len());

@@ -1,30 +1,39 @@
 //! Sends typed calls to their cores.
 
 use gridkv_cluster::Token;
-use gridkv_core::commands::embedded::output::FromOutput;
-use gridkv_core::commands::embedded::{Call, Output};
+use gridkv_core::commands::embedded::{Call, EntryId, Output};
 use gridkv_core::error::Error;
 
 use super::Handle;
-use crate::api::operations::reply::{Reply, Step};
-use crate::api::operations::{AsyncStore, Store};
+use crate::api::operations::reply::{Convert, Progress, Reply, Request};
+use crate::api::operations::{AsyncStore, DirectStore, Store};
 use crate::runtime::calls::group::{Group, Levels};
 use crate::runtime::calls::undelivered::reversible_job;
 use crate::runtime::mailbox::Message;
 use crate::runtime::{spin, tasks};
 
 impl Store for Handle {
-    type Reply<'a, T: FromOutput> = Reply<'a, T>;
+    type Reply<'a, T> = Reply<'a, T>;
+    type JobId = EntryId;
 
-    #[inline]
-    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, T> {
-        Reply::new(self, call, Self::start)
+    #[inline(always)]
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Reply<'_, T> {
+        match request {
+            Request::Ready(call) => Reply::new(self, call, convert),
+            other => Reply::boxed(self.resolve_and_run(other), convert),
+        }
     }
 }
 
 impl AsyncStore for Handle {
-    fn scope(&self) -> (&Handle, Option<&crate::Keyspace>) {
-        (self, None)
+    fn output_of(&self, request: Request) -> Reply<'_, Output> {
+        self.request(request, Ok)
+    }
+}
+
+impl DirectStore for Handle {
+    fn scope(&self) -> (&Handle, &'static [u8]) {
+        (self, b"")
     }
 }
 
@@ -37,16 +46,12 @@ impl Handle {
         (self.is_replicated().then_some(self.level), ordered_at)
     }
 
-    /// Completes a call on this thread, or sends it, without allocating if it need not wait.
-    #[inline]
-    fn start<T: FromOutput>(&self, call: &mut Option<Call>) -> Step<'_, T> {
-        if let Some(output) = call.as_ref().and_then(|it| self.read_call(it)) {
-            return Step::Done(T::from_output(output));
-        }
-        self.send(call.take().expect("a call starts once"))
+    async fn resolve_and_run(&self, request: Request) -> Result<Output, Error> {
+        Reply::new(self, request.resolve(self).await?, Ok).await
     }
 
-    fn send<T: FromOutput>(&self, call: Call) -> Step<'_, T> {
+    /// Sends a call to its core, without allocating if it need not wait.
+    pub(crate) fn send(&self, call: Call) -> Result<Progress<'_>, Error> {
         let token = self.token_of(call.key());
         let (core, access) = (self.node().layout.core_of(token), call.access());
         if call.needs_undo()
@@ -54,15 +59,13 @@ impl Handle {
             || tasks::is_in_task()
             || !self.node().ports[core].has_capacity()
         {
-            return Step::Boxed(Box::pin(async move { T::from_output(self.on_core(call).await?) }));
+            return Ok(Progress::Boxed(Box::pin(self.on_core(call))));
         }
-        if let Err(error) = self.caller.check_usable() {
-            return Step::Done(Err(error));
-        }
+        self.caller.check_usable()?;
         let (submission, ticket) = Group::open(self.levels(token), None, token, call);
         self.node().ports[core].post_now(Message::Calls(submission));
         let ticket = spin::wait_for(self.node().config.idle, ticket);
-        Step::Sent { handle: self, ticket, access, core, convert: T::from_output }
+        Ok(Progress::Sent { handle: self, ticket, access, core })
     }
 
     /// Runs any call on its core. If the future is dropped, a removal is undone.

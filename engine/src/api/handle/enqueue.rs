@@ -1,20 +1,18 @@
 //! Writes whose caller does not wait for the result.
 
-use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::embedded::Call;
-use gridkv_core::commands::embedded::output::FromOutput;
-use gridkv_core::commands::embedded::strings::StringWrite;
+use gridkv_core::commands::embedded::{Call, EntryId};
 use gridkv_core::error::Error;
 
 use super::Handle;
 use crate::api::operations::Store;
-use crate::api::operations::reply::{Reply, Step};
+use crate::api::operations::reply::{Convert, Request};
+use crate::api::plugin::BoxFuture;
 use crate::runtime::calls::group::{Group, Owner, Ticket};
 use crate::runtime::calls::pending::PendingWrites;
 use crate::runtime::tasks::{check_yielding, is_in_task};
@@ -42,14 +40,47 @@ impl<H> Clone for Enqueued<'_, H> {
 impl<H> Copy for Enqueued<'_, H> {}
 
 impl Store for Enqueued<'_> {
-    type Reply<'a, T: FromOutput>
-        = Reply<'a, WriteTicket<T>>
+    type Reply<'a, T>
+        = Enqueuing<'a, T>
     where
         Self: 'a;
+    type JobId = EntryId;
 
     #[inline]
-    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, WriteTicket<T>> {
-        Reply::new(self.0, call, Handle::enqueue)
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Enqueuing<'_, T> {
+        Enqueuing { handle: self.0, request: Some(request), waiting: None, convert }
+    }
+}
+
+/// A future that queues a write, and returns its [`WriteTicket`]. The write has not run by then.
+#[must_use = "a write is not queued unless this is awaited"]
+pub struct Enqueuing<'a, T> {
+    handle: &'a Handle,
+    request: Option<Request>,
+    waiting: Option<BoxFuture<'a, Result<Ticket, Error>>>,
+    convert: Convert<T>,
+}
+
+impl<T> Future for Enqueuing<'_, T> {
+    type Output = Result<WriteTicket<T>, Error>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { handle, request, waiting, convert } = &mut *self;
+        if let Some(request) = request.take() {
+            match handle.try_enqueue(request) {
+                Ok(ticket) => return Poll::Ready(Ok(WriteTicket(ticket, *convert))),
+                Err(request) => *waiting = Some(Box::pin(handle.enqueue(request))),
+            }
+        }
+        let waiting = waiting.as_mut().expect("a future is polled after it has completed");
+        waiting.as_mut().poll(context).map_ok(|ticket| WriteTicket(ticket, *convert))
+    }
+}
+
+impl<T> std::fmt::Debug for Enqueuing<'_, T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Enqueuing").finish_non_exhaustive()
     }
 }
 
@@ -58,15 +89,21 @@ impl Store for Enqueued<'_> {
 ///
 /// # Cancel safety
 ///
-/// Dropping it does not cancel the write, and leaves its error to the next [`Handle::sync`]. Await a
-/// mutable reference to keep the result.
-pub struct WriteTicket<T>(Ticket, PhantomData<fn() -> T>);
+/// Dropping it is like [`WriteTicket::detach`]. Await a mutable reference to keep the result.
+#[must_use = "the write is only queued: await the ticket to know that it is durable, or call `detach`"]
+pub struct WriteTicket<T>(Ticket, Convert<T>);
 
-impl<T: FromOutput> Future for WriteTicket<T> {
+impl<T> WriteTicket<T> {
+    /// Lets the write run without waiting for it. A crash may lose it until [`Handle::sync`] has returned,
+    /// which also reports its error.
+    pub fn detach(self) {}
+}
+
+impl<T> Future for WriteTicket<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|result| result.and_then(T::from_output))
+        Pin::new(&mut self.0).poll(context).map(|result| result.and_then(self.1))
     }
 }
 
@@ -98,7 +135,7 @@ impl Handle {
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
     /// # let store = engine.handle();
     /// # futures_lite::future::block_on(async {
-    /// store.enqueued().set("key", "value").await?;
+    /// store.enqueued().set("key", "value").await?.detach();
     /// let ticket = store.enqueued().hash("visits").increment("ada", 1).await?;
     /// assert_eq!(store.get("key").await?.as_deref(), Some(&b"value"[..]));
     /// assert_eq!(ticket.await?, 1);
@@ -117,53 +154,56 @@ impl Handle {
         Enqueued(self)
     }
 
-    /// The short form of [`enqueued`](Handle::enqueued)`().set(key, value)`.
-    #[doc = cancel_safety!(enqueue)]
     #[inline]
-    pub fn enqueue_set(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
-    ) -> Reply<'_, WriteTicket<()>> {
-        Reply::new(self, Call::new(StringWrite::Set, key.as_ref()).with([value]), Self::enqueue)
-    }
-
-    fn enqueue<T: FromOutput>(&self, call: &mut Option<Call>) -> Step<'_, WriteTicket<T>> {
-        let call = call.take().expect("a call starts once");
-        let (token, has_second_key) =
-            (self.token_of(call.key()), call.operation().has_second_key());
+    fn outboxes(&self, token: Token) -> Result<&Outboxes, Error> {
+        self.caller.check_usable()?;
         let core = self.node().layout.core_of(token);
-        if let Err(error) = self.caller.check_usable() {
-            return Step::Done(Err(error));
-        } else if self.node().ports[core].is_stopped() {
-            return Step::Done(Err(self.caller.stopped_error(core)));
+        if self.node().ports[core].is_stopped() {
+            return Err(self.caller.stopped_error(core));
         }
-        let outboxes = self.pending.get_or_init(|| Outboxes {
+        Ok(self.pending.get_or_init(|| Outboxes {
             writes: Arc::new(PendingWrites::new()),
             groups: self.node().ports.iter().map(|_| Mutex::default()).collect(),
             level: self.level,
-        });
-        if !has_second_key && !is_in_task() && outboxes.writes.try_add(token, &call) {
-            return Step::Done(Ok(self.add_to_group(outboxes, token, call)));
-        }
-        Step::Boxed(Box::pin(async move {
-            check_yielding().await?;
-            // Only the first key keeps a call in order with others.
-            if has_second_key {
-                self.check_tags(&call)?;
-                self.await_enqueued().await?;
-            }
-            outboxes.writes.add(token, &call).await;
-            let ticket = self.add_to_group(outboxes, token, call);
-            if has_second_key {
-                outboxes.writes.wait().await;
-            }
-            Ok(ticket)
         }))
     }
 
+    /// Queues a write if that needs no waiting, and otherwise returns it.
     #[inline]
-    fn add_to_group<T>(&self, outboxes: &Outboxes, token: Token, call: Call) -> WriteTicket<T> {
+    #[expect(clippy::result_large_err, reason = "boxing would allocate")]
+    fn try_enqueue(&self, request: Request) -> Result<Ticket, Request> {
+        let Request::Ready(call) = request else { return Err(request) };
+        let token = self.token_of(call.key());
+        let may_add = !call.operation().has_second_key() && !is_in_task();
+        match self.outboxes(token) {
+            Ok(outboxes) if may_add && outboxes.writes.try_add(token, &call) => {
+                Ok(self.add_to_group(outboxes, token, call))
+            }
+            _ => Err(Request::Ready(call)),
+        }
+    }
+
+    async fn enqueue(&self, request: Request) -> Result<Ticket, Error> {
+        let call = request.resolve(self).await?;
+        let (token, has_second_key) =
+            (self.token_of(call.key()), call.operation().has_second_key());
+        let outboxes = self.outboxes(token)?;
+        check_yielding().await?;
+        // Only the first key keeps a call in order with others.
+        if has_second_key {
+            self.check_tags(&call)?;
+            self.await_enqueued().await?;
+        }
+        outboxes.writes.add(token, &call).await;
+        let ticket = self.add_to_group(outboxes, token, call);
+        if has_second_key {
+            outboxes.writes.wait().await;
+        }
+        Ok(ticket)
+    }
+
+    #[inline]
+    fn add_to_group(&self, outboxes: &Outboxes, token: Token, call: Call) -> Ticket {
         let core = self.node().layout.core_of(token);
         let levels = (self.is_replicated().then_some(self.level), Some(outboxes.level));
         // Posting under this lock keeps the groups in order.
@@ -172,7 +212,7 @@ impl Handle {
             Some(group) => group.append(levels, token, call),
             None => Err(call),
         };
-        let ticket = appended.unwrap_or_else(|call| {
+        appended.unwrap_or_else(|call| {
             let (port, writes) = (&self.node().ports[core], Arc::clone(&outboxes.writes));
             let owner = Owner {
                 epoch: writes.begin_group(),
@@ -183,8 +223,7 @@ impl Handle {
             *latest = Some(Arc::clone(&submission.group));
             port.post_enqueued(submission);
             ticket
-        });
-        WriteTicket(ticket, PhantomData)
+        })
     }
 
     /// Waits until the writes that this handle and its clones have enqueued so far are finished.

@@ -101,7 +101,7 @@ impl Handle {
     }
 
     /// Waits until all writes of this node are on disk, including those made with a weaker
-    /// [`SetOptions::durability`](crate::SetOptions::durability). It first waits for the earlier [enqueued](Handle::enqueue_set)
+    /// [`SetOptions::durability`](crate::SetOptions::durability). It first waits for the earlier [enqueued](Handle::enqueued)
     /// writes of this handle and its clones.
     ///
     /// # Errors
@@ -281,7 +281,8 @@ impl Handle {
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
         let (level, ordered_at) = (self.level, self.levels(token).1);
-        let header = JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at };
+        let header =
+            JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at, plan: None };
         let work = move |view: &mut View| work(view, &key);
         let (job, receiver) = retryable_with_key(header, token, work, ReplicationHooks::default());
         let core = self.node().layout.core_of(token);

@@ -76,7 +76,7 @@ impl Once {
     }
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
-    /// needs a different one. Fails like [`HashHandle::increment`](crate::HashHandle::increment).
+    /// needs a different one. Fails like [`HashHandle::increment`](crate::collections::HashHandle::increment).
     #[doc = cancel_safety!(once)]
     pub async fn increment_field(
         &self,

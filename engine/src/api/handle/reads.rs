@@ -184,8 +184,9 @@ impl Handle {
         output.into_inner()
     }
 
+    /// Like [`Handle::read_shared`], for a record of any type. `extract` may decline it.
     #[inline(always)]
-    fn read_record<T>(
+    pub(crate) fn read_record<T>(
         &self,
         key: &[u8],
         extract: impl Fn(Option<&Record<'_>>) -> Option<T>,

@@ -28,8 +28,14 @@ collection! {
 impl<S: Store> HashHandle<S> {
     /// Returns the number of fields.
     #[doc = cancel_safety!(read)]
-    pub fn count(&self) -> S::Reply<'_, u64> {
+    pub fn len(&self) -> S::Reply<'_, u64> {
         self.store.call(self.call(HashRead::Count))
+    }
+
+    /// Returns true if the key is missing or has no elements.
+    #[doc = cancel_safety!(read)]
+    pub fn is_empty(&self) -> S::Reply<'_, bool> {
+        super::is_empty(&self.store, self.call(HashRead::Count))
     }
 
     /// Returns true if the hash has this field.

@@ -24,9 +24,8 @@ use gridkv_core::error::Error;
 use gridkv_core::pubsub::directory::{Listener, Subscriber};
 use gridkv_core::pubsub::{Topic, TopicKind};
 
-use super::{AsyncStore, resolve};
+use super::DirectStore;
 use crate::api::handle::Handle;
-use crate::api::keyspaces::Keyspace;
 use crate::api::plugin::ApiState;
 use crate::runtime::calls::undelivered::{self, Reversible, reversible_job};
 use crate::runtime::mailbox::Message;
@@ -93,9 +92,6 @@ struct Line {
     call: Call,
     state: Mutex<State>,
     has_result: Event,
-    /// Set if the keys are in a keyspace, which gets another prefix when it is dropped.
-    catalog_key: Option<&'static [u8]>,
-    catalog_changed: Event,
 }
 
 impl std::fmt::Debug for Line {
@@ -105,10 +101,7 @@ impl std::fmt::Debug for Line {
 }
 
 impl Listener for Line {
-    fn on_message(&self, key: &[u8], _: &[u8]) {
-        if self.catalog_key.is_some_and(|it| it == key || key.is_empty()) {
-            self.catalog_changed.notify(usize::MAX);
-        }
+    fn on_message(&self, _: &[u8], _: &[u8]) {
         self.update(|state| state.demand.on_change());
     }
 }
@@ -216,26 +209,23 @@ impl Drop for Place<'_> {
 struct Subscribed(Arc<Line>);
 
 impl Subscribed {
-    fn new(handle: &Handle, call: Call, catalog_key: Option<&'static [u8]>) -> Self {
+    fn new(handle: &Handle, call: Call) -> Self {
         let line = Arc::new_cyclic(|this| {
-            let (state, has_result, catalog_changed) = Default::default();
+            let (state, has_result) = Default::default();
             let (this, handle) = (this.clone(), handle.clone());
-            Line { this, handle, call, state, has_result, catalog_key, catalog_changed }
+            Line { this, handle, call, state, has_result }
         });
         let (subscribed, node) = (Self(Arc::clone(&line)), handle.node());
         subscribed
             .topics()
             .for_each(|(topic, listener)| node.pubsub.directory.add(&topic, listener));
         // Changes are reported once the shard observes them, and other nodes know of the subscription.
-        for token in [line.call.key()].into_iter().chain(catalog_key).map(|it| handle.token_of(it))
-        {
-            let line = Arc::clone(&line);
-            let observe = move |state: &mut CoreState| {
-                state.core.shards.shard(token).report_changes();
-                line.on_message(&[], &[]);
-            };
-            node.ports[node.layout.core_of(token)].post_now(Message::Call(Box::new(observe)));
-        }
+        let (token, observed) = (handle.token_of(line.call.key()), Arc::clone(&line));
+        let observe = move |state: &mut CoreState| {
+            state.core.shards.shard(token).report_changes();
+            observed.on_message(&[], &[]);
+        };
+        node.ports[line.core()].post_now(Message::Call(Box::new(observe)));
         let confirm = move |state: &mut CoreState| {
             state.when_confirmed(Box::new(move |_: &mut CoreState| line.on_message(&[], &[])));
         };
@@ -247,8 +237,7 @@ impl Subscribed {
 
     fn topics(&self) -> impl Iterator<Item = (Topic, Subscriber)> {
         let topic = |key: &[u8]| Topic { kind: TopicKind::Key, name: key.to_vec() };
-        let keys = self.0.call.keys().chain(self.0.catalog_key.map(|it| it as &[u8]));
-        keys.map(move |key| (topic(key), Subscriber::Listener(self.0.clone())))
+        self.0.call.keys().map(move |key| (topic(key), Subscriber::Listener(self.0.clone())))
     }
 }
 
@@ -273,12 +262,12 @@ type SameKey = Vec<(Call, Weak<Subscribed>)>;
 pub(crate) struct Lines(Mutex<BTreeMap<Vec<u8>, SameKey>>);
 
 impl Lines {
-    fn join(handle: &Handle, call: &Call, catalog_key: Option<&'static [u8]>) -> Arc<Subscribed> {
+    fn join(handle: &Handle, call: &Call) -> Arc<Subscribed> {
         let mut lines = lock(&ApiState::of(handle.node()).lines.0);
         let same_key = lines.entry(call.key().to_vec()).or_default();
         let existing = same_key.iter().filter(|it| it.0 == *call).find_map(|it| it.1.upgrade());
         existing.unwrap_or_else(|| {
-            let line = Arc::new(Subscribed::new(handle, call.clone(), catalog_key));
+            let line = Arc::new(Subscribed::new(handle, call.clone()));
             same_key.push((call.clone(), Arc::downgrade(&line)));
             line
         })
@@ -296,41 +285,18 @@ impl Clone for Membership {
 }
 
 impl Membership {
-    /// Waits until `call` finds something. Returns the call with the prefix of `keyspace`, and that
-    /// result.
-    pub(super) async fn next(
-        &self,
-        handle: &Handle,
-        keyspace: Option<&Keyspace>,
-        call: &Call,
-    ) -> Result<(Call, Output), Error> {
+    /// Waits until `call` finds something, and returns that result.
+    pub(super) async fn next(&self, handle: &Handle, call: &Call) -> Result<Output, Error> {
         handle.caller().check_usable()?;
         check_yielding().await?;
-        let (mut line, catalog_key) =
-            (lock(&self.0).clone(), keyspace.and_then(Keyspace::catalog_key));
-        loop {
-            // Listen before resolving, so that no drop of the keyspace is missed.
-            let changed = catalog_key.and(line.as_ref()).map(|it| it.0.catalog_changed.listen());
-            let call = resolve(keyspace, call).await?;
-            if let Some(bytes) = call.keys().map(<[u8]>::len).find(|it| *it > KEY_BYTES_MAX) {
-                return Err(Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX });
-            }
-            let Some(current) = line.as_ref().filter(|it| it.0.call == call) else {
-                line = Some(Lines::join(handle, &call, catalog_key));
-                lock(&self.0).clone_from(&line);
-                continue;
-            };
-            let changed = async {
-                match changed {
-                    Some(changed) => changed.await,
-                    None => std::future::pending().await,
-                }
-                None
-            };
-            if let Some(output) = or(async { Some(current.0.next().await) }, changed).await {
-                return Ok((call, output?));
-            }
+        if let Some(bytes) = call.keys().map(<[u8]>::len).find(|it| *it > KEY_BYTES_MAX) {
+            return Err(Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX });
         }
+        let known = lock(&self.0).clone().filter(|it| it.0.call == *call);
+        let line = known.unwrap_or_else(|| Lines::join(handle, call));
+        let previous = lock(&self.0).replace(Arc::clone(&line));
+        drop(previous);
+        line.0.next().await
     }
 }
 
@@ -356,7 +322,6 @@ impl Membership {
 #[derive(Clone, Debug)]
 pub struct Receiver<T> {
     handle: Handle,
-    keyspace: Option<Keyspace>,
     pop: Call,
     membership: Membership,
     element: PhantomData<fn() -> T>,
@@ -366,10 +331,10 @@ impl<T> Receiver<T>
 where
     Option<T>: FromOutput,
 {
-    pub(super) fn new(store: &impl AsyncStore, pop: Call) -> Self {
-        let (handle, keyspace) = store.scope();
+    pub(super) fn new(store: &impl DirectStore, pop: Call) -> Self {
+        let (handle, prefix) = store.scope();
         let (membership, element) = Default::default();
-        Self { handle: handle.clone(), keyspace: keyspace.cloned(), pop, membership, element }
+        Self { handle: handle.clone(), pop: pop.with_prefix(prefix), membership, element }
     }
 
     /// Waits for an element and removes it.
@@ -385,8 +350,8 @@ where
     /// of a full store. The element is lost if the process crashes first, or if the write fails, which
     /// is logged.
     pub async fn recv(&self) -> Result<T, Error> {
-        let next = self.membership.next(&self.handle, self.keyspace.as_ref(), &self.pop);
-        let element = Option::<T>::from_output(next.await?.1)?;
+        let next = self.membership.next(&self.handle, &self.pop);
+        let element = Option::<T>::from_output(next.await?)?;
         Ok(element.expect("a result that can be undone has an element"))
     }
 }

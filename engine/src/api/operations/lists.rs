@@ -6,7 +6,7 @@ use gridkv_core::commands::embedded::End;
 use gridkv_core::commands::embedded::lists::{ListRead, ListWrite};
 
 use super::line::Receiver;
-use super::{AsyncStore, Store, positions};
+use super::{DirectStore, Store, positions};
 
 collection! {
     /// The list at one key. Indexes start at 0, and a range may exceed the list.
@@ -31,8 +31,14 @@ collection! {
 impl<S: Store> ListHandle<S> {
     /// Returns the number of elements.
     #[doc = cancel_safety!(read)]
-    pub fn count(&self) -> S::Reply<'_, u64> {
+    pub fn len(&self) -> S::Reply<'_, u64> {
         self.store.call(self.call(ListRead::Count))
+    }
+
+    /// Returns true if the key is missing or has no elements.
+    #[doc = cancel_safety!(read)]
+    pub fn is_empty(&self) -> S::Reply<'_, bool> {
+        super::is_empty(&self.store, self.call(ListRead::Count))
     }
 
     /// Returns the element at `index`.
@@ -112,7 +118,7 @@ impl<S: Store> ListHandle<S> {
     }
 }
 
-impl<S: AsyncStore> ListHandle<S> {
+impl<S: DirectStore> ListHandle<S> {
     /// Returns a receiver that waits for elements and pops them.
     #[must_use]
     pub fn receiver(&self, end: End) -> Receiver<Vec<u8>> {

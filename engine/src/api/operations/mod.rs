@@ -39,8 +39,7 @@ macro_rules! collection {
         ///
         /// A missing key is empty. Each call is atomic, and takes O(log n) for each element that it
         /// returns or changes, unless stated. What it returns depends on the [`Store`](crate::Store):
-        /// a future for a [`Handle`](crate::Handle), and a `Result` for a blocking call or in a
-        /// transaction.
+        /// a future for a [`Handle`](crate::Handle) or in a transaction, and a `Result` for a blocking call.
         ///
         /// # Errors
         ///
@@ -78,67 +77,86 @@ pub(crate) mod sorted_sets;
 pub(crate) mod streams;
 mod strings;
 
-use std::cell::RefCell;
 use std::ops::{Bound, Range, RangeBounds};
 
-use gridkv_core::commands::embedded::Call;
 use gridkv_core::commands::embedded::output::FromOutput;
-use gridkv_core::error::Error;
+use gridkv_core::commands::embedded::{Call, Output};
 use smallvec::SmallVec;
 
 use self::hashes::HashHandle;
 use self::lists::ListHandle;
 use self::queues::Queue;
+use self::reply::{Convert, Reply, Request};
 use self::sets::SetHandle;
 use self::shard::{InShard, Shard};
 use self::sorted_sets::SortedSetHandle;
 use self::streams::StreamHandle;
 use super::batch::Batch;
 use super::blocking::Blocking;
+use super::database::Database;
 use super::handle::Handle;
 use super::handle::enqueue::Enqueued;
-use super::keyspaces::Keyspace;
+use super::transaction::Transaction;
 
 type KeyBytes = SmallVec<[u8; 64]>;
 
-/// A way of calling operations. All have the same methods for strings, and return the same handles
-/// for collections, such as [`ListHandle`]. They differ in what an operation with the result `T`
-/// returns:
+/// A way of calling operations. All have the same methods for strings, return the same handles for
+/// collections, and are accepted by the methods of a [`Table`](crate::Table). They differ in what an
+/// operation with the result `T` returns:
 ///
 /// | store | runs an operation | returns |
 /// |---|---|---|
-/// | [`Handle`], [`Keyspace`] | when it is awaited | a [future](crate::Reply) of `Result<T, Error>` |
+/// | [`Handle`], [`Database`], [`Transaction`] | when it is awaited | a [future](Reply) of `Result<T, Error>` |
 /// | [`Blocking`] | at once, and blocks the thread | `Result<T, Error>` |
-/// | [`Shard`] | at once, in a transaction or closure | `Result<T, Error>` |
-/// | [`Batch`] | with the batch | a [`BatchEntry<T>`](crate::BatchEntry) |
-/// | [`Enqueued`] | in the background | a future of `Result<`[`WriteTicket<T>`](crate::WriteTicket)`, Error>` |
+/// | [`Shard`] | at once, in a closure on a core | `Result<T, Error>` |
+/// | [`Batch`] | with the batch | a [`BatchEntry<T>`](super::batch::BatchEntry) |
+/// | [`Enqueued`] | in the background | a future of a [`WriteTicket<T>`](super::handle::enqueue::WriteTicket) |
 ///
-/// The sections on cancel safety describe a `Handle` and a `Keyspace`.
+/// The sections on cancel safety describe a `Handle` and a `Database`.
 pub trait Store {
     /// What an operation with the result `T` returns.
-    type Reply<'a, T: FromOutput>
+    type Reply<'a, T>
     where
         Self: 'a;
 
+    /// The result of [`Queue::push`]: the job's [`EntryId`](gridkv_core::commands::embedded::EntryId), or `()`
+    /// in a transaction, where the commit assigns it.
+    type JobId: FromOutput;
+
     #[doc(hidden)]
-    fn call<T: FromOutput>(&self, call: Call) -> Self::Reply<'_, T>;
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Self::Reply<'_, T>;
+
+    #[doc(hidden)]
+    #[inline(always)]
+    fn call<T: FromOutput>(&self, call: Call) -> Self::Reply<'_, T> {
+        self.request(Request::Ready(call), T::from_output)
+    }
 }
 
-/// A [`Store`] whose callers can wait for elements: [`Handle`] or [`Keyspace`].
-pub trait AsyncStore: Store + Sync {
+/// A [`Store`] whose operations are futures: [`Handle`], [`Database`] or [`Transaction`].
+pub trait AsyncStore: Store + Clone + Send + Sync + 'static {
     #[doc(hidden)]
-    fn scope(&self) -> (&Handle, Option<&Keyspace>);
+    fn output_of(&self, request: Request) -> Reply<'_, Output>;
+}
+
+/// An [`AsyncStore`] whose operations take effect one by one, so that callers can wait for elements and
+/// scan keys: [`Handle`] or [`Database`].
+pub trait DirectStore: AsyncStore {
+    /// Returns the handle, and the prefix of all keys.
+    #[doc(hidden)]
+    fn scope(&self) -> (&Handle, &'static [u8]);
 }
 
 impl<S: Store> Store for &S {
-    type Reply<'a, T: FromOutput>
+    type Reply<'a, T>
         = S::Reply<'a, T>
     where
         Self: 'a;
+    type JobId = S::JobId;
 
     #[inline]
-    fn call<T: FromOutput>(&self, call: Call) -> Self::Reply<'_, T> {
-        S::call(self, call)
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Self::Reply<'_, T> {
+        S::request(self, request, convert)
     }
 }
 
@@ -165,19 +183,17 @@ macro_rules! accessors {
 }
 
 accessors!(Handle, [&self], Self, self.clone());
-accessors!(Keyspace, [&self], Self, self.clone());
+accessors!(Database, [&self], Self, self.clone());
+accessors!(Transaction, [&self], Self, self.clone());
 accessors!(Blocking, [&self], Self, self.clone());
 accessors!(Enqueued<'_>, [&self], Self, *self);
 accessors!(Enqueued<'_, Blocking>, [&self], Self, *self);
 accessors!(Batch, [&self], &Self, self);
-accessors!(Shard, [&mut self], InShard<'_>, InShard(RefCell::new(self)));
+accessors!(Shard, [&mut self], InShard<'_>, self.as_store());
 
-/// Returns the same call on the keys of a keyspace, if there is one.
-async fn resolve(keyspace: Option<&Keyspace>, call: &Call) -> Result<Call, Error> {
-    match keyspace {
-        Some(keyspace) => keyspace.resolve(call).await,
-        None => Ok(call.clone()),
-    }
+/// Runs a call that counts elements, and returns true if there are none.
+fn is_empty<S: Store>(store: &S, count: Call) -> S::Reply<'_, bool> {
+    store.request(Request::Ready(count), |output| Ok(u64::from_output(output)? == 0))
 }
 
 /// Converts a range of indexes or ranks.

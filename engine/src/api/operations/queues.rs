@@ -1,5 +1,6 @@
 //! Work queues. See [`gridkv_core::commands::embedded::queues`] for their representation.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::hash_tag;
@@ -11,18 +12,45 @@ use gridkv_core::commands::embedded::{Call, EntryId};
 use gridkv_core::error::{Error, Outcome};
 
 use super::line::Membership;
-use super::{AsyncStore, KeyBytes, Store, resolve};
+use super::reply::Request;
+use super::{DirectStore, KeyBytes, Store};
 use crate::api::blocking::Blocking;
 use crate::api::handle::Handle;
+use crate::api::table::codec::{Codec, Encode, decode, encode};
+use crate::api::transaction::Transaction;
 use crate::runtime::calls::undelivered::Delivery;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_BACKOFF: RangeInclusive<Duration> =
+    Duration::from_millis(200)..=Duration::from_secs(300);
 const SCHEDULE_SUFFIX: &[u8] = b":schedule";
+const DEAD_LETTER_SUFFIX: &[u8] = b":dead";
+
+/// Decides when a job that has failed is delivered again.
+#[derive(Clone, Debug)]
+struct RetryPolicy {
+    backoff: RangeInclusive<Duration>,
+    deliveries_max: u64,
+}
+
+impl RetryPolicy {
+    /// Returns the delay after this many deliveries. `random` is from 0 to 1.
+    fn delay(&self, deliveries: u64, random: f64) -> Duration {
+        if deliveries == self.deliveries_max {
+            // The next claim moves it to the dead letters.
+            return Duration::ZERO;
+        }
+        let doublings = u32::try_from(deliveries.saturating_sub(1)).unwrap_or(u32::MAX);
+        let delay = self.backoff.start().saturating_mul(2_u32.saturating_pow(doublings));
+        let delay = delay.min(*self.backoff.end());
+        delay - (delay / 4).mul_f64(random)
+    }
+}
 
 /// A work queue that delivers each job at least once, in the order in which jobs become available.
 ///
-/// A claimed job stays in the store until it is [acknowledged](Job::ack). It is delivered again at
-/// once if its [`Job`] is dropped, and after the [timeout](Queue::with_timeout) if its worker hangs
+/// A claimed job stays in the store until it is [acknowledged](Job::ack). It is delivered again after a
+/// [backoff](Queue::with_backoff) if its [`Job`] is dropped, and after the [timeout](Queue::with_timeout) if its worker hangs
 /// or its process crashes. In a cluster, workers and producers can be on any node.
 ///
 /// ```
@@ -30,9 +58,9 @@ const SCHEDULE_SUFFIX: &[u8] = b":schedule";
 /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
 /// # let store = engine.handle();
 /// # futures_lite::future::block_on(async {
-/// store.transaction("user:1", |shard| {
-///     shard.hash("user:1").set("name", "Ada")?;
-///     shard.queue("mail").push("welcome user:1")
+/// store.transaction(async |tx| {
+///     tx.hash("user:1").set("name", "Ada").await?;
+///     tx.queue("mail").push("welcome user:1").await
 /// }).await?;
 ///
 /// let job = store.queue("mail").claim().await?;
@@ -51,7 +79,7 @@ const SCHEDULE_SUFFIX: &[u8] = b":schedule";
 ///
 /// # Errors
 ///
-/// As for a [`StreamHandle`](crate::StreamHandle). `WrongType` means that one of the two keys has
+/// As for a [`StreamHandle`](crate::collections::StreamHandle). `WrongType` means that one of the two keys has
 /// another type. A push whose [outcome](Error::outcome) is unknown may have added its job, so
 /// repeating it can add a second one.
 #[derive(Clone, Debug)]
@@ -60,6 +88,7 @@ pub struct Queue<S = Handle> {
     jobs: KeyBytes,
     schedule: KeyBytes,
     timeout: Duration,
+    retries: RetryPolicy,
     membership: Membership,
 }
 
@@ -75,7 +104,8 @@ impl<S> Queue<S> {
         let jobs: KeyBytes = parts.into_iter().flatten().copied().collect();
         let schedule = jobs.iter().chain(SCHEDULE_SUFFIX).copied().collect();
         let membership = Membership::default();
-        Self { store, jobs, schedule, timeout: DEFAULT_TIMEOUT, membership }
+        let retries = RetryPolicy { backoff: DEFAULT_BACKOFF, deliveries_max: u64::MAX };
+        Self { store, jobs, schedule, timeout: DEFAULT_TIMEOUT, retries, membership }
     }
 
     /// Sets how long the jobs that this handle claims are hidden from other workers, in whole
@@ -85,21 +115,58 @@ impl<S> Queue<S> {
         Self { timeout, ..self }
     }
 
+    /// Sets the delay before a job that this handle has claimed, and that is dropped, is delivered again. It
+    /// doubles with each delivery, from the start of the range to its end, and is shortened at random by up
+    /// to a quarter. The default is 200 ms to 5 minutes.
+    #[must_use]
+    pub fn with_backoff(self, delays: RangeInclusive<Duration>) -> Self {
+        Self { retries: RetryPolicy { backoff: delays, ..self.retries }, ..self }
+    }
+
+    /// Makes this handle move a job to the [dead letters](Queue::dead_letters) instead of delivering it more
+    /// than `count` times, which is at least 1. Deliveries that a crash or a timeout has ended count too. By
+    /// default there is no limit.
+    #[must_use]
+    pub fn with_delivery_limit(self, count: u64) -> Self {
+        Self { retries: RetryPolicy { deliveries_max: count.max(1), ..self.retries }, ..self }
+    }
+
+    /// Returns the queue `{NAME}:dead`, which has the payloads of the jobs that have reached the
+    /// [delivery limit](Queue::with_delivery_limit). A claim moves each of them atomically.
+    #[must_use]
+    pub fn dead_letters(&self) -> Self
+    where
+        S: Clone,
+    {
+        Self::new(self.store.clone(), &[&self.jobs, DEAD_LETTER_SUFFIX].concat())
+    }
+
     fn call(&self, operation: QueueOperation) -> Call {
         Call::new(operation, &self.jobs).with([&self.schedule])
     }
 }
 
 impl<S: Store> Queue<S> {
-    /// Adds a job. Returns its ID.
+    /// Adds a job. Returns its ID, except in a transaction.
     #[doc = cancel_safety!(write)]
-    pub fn push(&self, payload: impl AsRef<[u8]>) -> S::Reply<'_, EntryId> {
+    pub fn push(&self, payload: impl AsRef<[u8]>) -> S::Reply<'_, S::JobId> {
         self.store.call(Call::new(QueueOperation::Push, &self.jobs).with([payload]))
     }
 
-    /// Adds a job that becomes available after `delay`, in whole milliseconds. Returns its ID.
+    /// Like [`Queue::push`], for a payload of the type `T`, which [`Job::value`] returns. It can also fail
+    /// with [`Error::Codec`].
     #[doc = cancel_safety!(write)]
-    pub fn push_after(&self, delay: Duration, payload: impl AsRef<[u8]>) -> S::Reply<'_, EntryId> {
+    pub fn push_value<T: Codec>(&self, value: impl Encode<T>) -> S::Reply<'_, S::JobId> {
+        let call =
+            |payload| Request::Ready(Call::new(QueueOperation::Push, &self.jobs).with([payload]));
+        self.store
+            .request(encode(&[], &value).map_or_else(Request::Invalid, call), S::JobId::from_output)
+    }
+
+    /// Adds a job that becomes available after `delay`, in whole milliseconds. Returns its ID, except in a
+    /// transaction.
+    #[doc = cancel_safety!(write)]
+    pub fn push_after(&self, delay: Duration, payload: impl AsRef<[u8]>) -> S::Reply<'_, S::JobId> {
         self.store.call(self.call(QueueOperation::PushAfter(delay)).with([payload]))
     }
 
@@ -118,29 +185,51 @@ impl<S: Store> Queue<S> {
         self.store.call(self.call(QueueOperation::Count))
     }
 
-    async fn claim_in(&self, store: &impl AsyncStore) -> Result<Job, Error> {
-        let (handle, keyspace) = store.scope();
-        let claim = self.call(QueueOperation::Claim(self.timeout));
-        let (claim, output) = self.membership.next(handle, keyspace, &claim).await?;
-        let job = Attempt::from_output(output)?.job;
-        Job::new(handle, claim, job.expect("a result that can be undone has a job"))
-    }
-
-    async fn try_claim_in(&self, store: &impl AsyncStore) -> Result<Option<Job>, Error> {
-        let (handle, keyspace) = store.scope();
-        let claim = resolve(keyspace, &self.call(QueueOperation::Claim(self.timeout))).await?;
+    async fn claim_in(&self, store: &impl DirectStore) -> Result<Job, Error> {
+        let (handle, prefix) = store.scope();
+        let claim = self.call(QueueOperation::Claim(self.timeout)).with_prefix(prefix);
         loop {
-            match Attempt::from_output(handle.on_core(claim.clone()).await?)? {
-                Attempt { job: None, retry_after: Some(Duration::ZERO) } => {}
-                Attempt { job, .. } => {
-                    return job.map(|it| Job::new(handle, claim, it)).transpose();
-                }
+            let claimed = Attempt::from_output(self.membership.next(handle, &claim).await?)?.job;
+            let claimed = claimed.expect("a result that can be undone has a job");
+            if let Some(job) = self.deliver(handle, &claim, claimed).await? {
+                return Ok(job);
             }
         }
     }
+
+    async fn try_claim_in(&self, store: &impl DirectStore) -> Result<Option<Job>, Error> {
+        let (handle, prefix) = store.scope();
+        let claim = self.call(QueueOperation::Claim(self.timeout)).with_prefix(prefix);
+        loop {
+            match Attempt::from_output(handle.on_core(claim.clone()).await?)? {
+                Attempt { job: Some(claimed), .. } => {
+                    if let Some(job) = self.deliver(handle, &claim, claimed).await? {
+                        return Ok(Some(job));
+                    }
+                }
+                Attempt { retry_after: Some(Duration::ZERO), .. } => {}
+                Attempt { .. } => return Ok(None),
+            }
+        }
+    }
+
+    /// Returns the job, or else moves it to the dead letters.
+    async fn deliver(
+        &self,
+        handle: &Handle,
+        claim: &Call,
+        claimed: Claimed,
+    ) -> Result<Option<Job>, Error> {
+        let delay = self.retries.delay(claimed.receipt.deliveries, fastrand::f64());
+        let job = Job::new(handle, claim.clone(), claimed, delay)?;
+        if job.deliveries() <= self.retries.deliveries_max {
+            return Ok(Some(job));
+        }
+        Box::pin(job.move_to_dead_letters()).await.map(|()| None)
+    }
 }
 
-impl<S: AsyncStore> Queue<S> {
+impl<S: DirectStore> Queue<S> {
     /// Waits for a job and claims it. Each job wakes one waiting caller, so a future that is kept but
     /// no longer polled can hold up a job until its timeout.
     ///
@@ -173,7 +262,7 @@ impl Queue<Blocking> {
 }
 
 /// A claimed job of a [`Queue`]. Unless it is acknowledged, dropping it or shutting the engine down
-/// makes it available again, behind the jobs that are waiting.
+/// makes it available again after its [backoff](Queue::with_backoff).
 #[must_use = "a job that is not acknowledged is delivered again"]
 pub struct Job {
     handle: Handle,
@@ -195,8 +284,8 @@ fn sibling(claim: &Call, operation: QueueOperation) -> Call {
 }
 
 impl Job {
-    fn new(handle: &Handle, claim: Call, claimed: Claimed) -> Result<Self, Error> {
-        let release = sibling(&claim, QueueOperation::Reschedule(claimed.receipt, Duration::ZERO));
+    fn new(handle: &Handle, claim: Call, claimed: Claimed, delay: Duration) -> Result<Self, Error> {
+        let release = sibling(&claim, QueueOperation::Reschedule(claimed.receipt, delay));
         let release =
             Delivery::new(handle.caller(), handle.levels(handle.token_of(claim.key())), release)?;
         Ok(Self { handle: handle.clone(), claim, claimed, release })
@@ -206,6 +295,15 @@ impl Job {
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         &self.claimed.payload
+    }
+
+    /// Decodes the payload that [`Queue::push_value`] has pushed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Codec`] if the payload is not a `T`.
+    pub fn value<T: Codec>(&self) -> Result<T, Error> {
+        decode(self.payload())
     }
 
     /// Returns the ID that its push has returned.
@@ -244,7 +342,7 @@ impl Job {
     ///
     /// # Cancel safety
     ///
-    /// Not cancel safe: the job may become available at once, as it may after an error.
+    /// Not cancel safe: the job may become available after its backoff, as it may after an error.
     pub async fn retry_after(self, delay: Duration) -> Result<bool, Error> {
         let operation = QueueOperation::Reschedule(self.receipt(), delay);
         self.finish(operation).await
@@ -258,10 +356,39 @@ impl Job {
             .await
     }
 
+    async fn move_to_dead_letters(self) -> Result<(), Error> {
+        let remove = sibling(&self.claim, QueueOperation::Acknowledge(self.receipt()));
+        let dead_letters = [self.claim.key(), DEAD_LETTER_SUFFIX].concat();
+        let add = Call::new(QueueOperation::Push, &dead_letters).with([self.payload()]);
+        let (remove, add) = (&remove, &add);
+        let work = move |tx: Transaction| async move {
+            if tx.call::<bool>(remove.clone()).await? { tx.call(add.clone()).await } else { Ok(()) }
+        };
+        self.handle.transaction(work).await?;
+        // A shutdown may have released the job, which no longer exists.
+        let _ = self.release.accept();
+        Ok(())
+    }
+
     async fn finish(self, operation: QueueOperation) -> Result<bool, Error> {
         let result = self.handle.call(sibling(&self.claim, operation)).await?;
         // A shutdown may have released the job, which changes nothing that the result promises.
         let _ = self.release.accept();
         Ok(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_up_to_its_limit() {
+        let policy = RetryPolicy { backoff: DEFAULT_BACKOFF, deliveries_max: 5 };
+        let millis = |deliveries, random| policy.delay(deliveries, random).as_millis();
+        assert_eq!([1, 2, 4, 5, 6].map(|it| millis(it, 0.0)), [200, 400, 1_600, 0, 6_400]);
+        assert_eq!([12, u64::MAX].map(|it| millis(it, 1.0)), [225_000; 2]);
+        let endless = RetryPolicy { backoff: Duration::MAX..=Duration::MAX, deliveries_max: 5 };
+        assert!(endless.delay(9, 1.0) > Duration::MAX / 2);
     }
 }

@@ -1,6 +1,7 @@
-//! The future of an operation.
+//! An operation on its way to a [`Store`](super::Store), and its future.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use gridkv_core::commands::embedded::{Call, Output};
@@ -12,20 +13,48 @@ use crate::api::plugin::BoxFuture;
 use crate::runtime::calls::group::Ticket;
 use crate::runtime::spin::Spinning;
 
-/// Starts a call. It takes the call unless it is done.
-type Start<'a, T> = fn(&'a Handle, &mut Option<Call>) -> Step<'a, T>;
+/// Converts the result of an operation to its type. It runs on the caller's thread.
+pub(crate) type Convert<T> = fn(Output) -> Result<T, Error>;
 
-pub(crate) enum Step<'a, T> {
-    Unsent(&'a Handle, Start<'a, T>),
-    Sent {
-        handle: &'a Handle,
-        ticket: Spinning<Ticket>,
-        access: Access,
-        core: usize,
-        convert: fn(Output) -> Result<T, Error>,
-    },
-    Boxed(BoxFuture<'a, Result<T, Error>>),
-    Done(Result<T, Error>),
+/// An operation as a store receives it.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "boxing would allocate for each call")]
+#[expect(unnameable_types, reason = "it seals `Store`")]
+pub enum Request {
+    /// A call on keys of the store.
+    Ready(Call),
+    /// A call whose keys still lack the prefix of the keyspace with this name.
+    InKeyspace(Arc<str>, Box<Call>),
+    /// An argument could not be encoded.
+    Invalid(Error),
+}
+
+impl Request {
+    /// Returns the same request on the keys of a numbered database. Database 0 has no prefix.
+    #[inline]
+    pub(crate) fn in_database(self, prefix: &[u8]) -> Self {
+        match self {
+            _ if prefix.is_empty() => self,
+            Self::Ready(call) => Self::Ready(call.with_prefix(prefix)),
+            Self::InKeyspace(..) => Self::Invalid(crate::api::keyspaces::IN_DATABASE),
+            Self::Invalid(_) => self,
+        }
+    }
+
+    /// Returns the call on the keys of the store. This may read the catalog of keyspaces.
+    pub(crate) async fn resolve(self, handle: &Handle) -> Result<Call, Error> {
+        match self {
+            Self::Ready(call) => Ok(call),
+            Self::InKeyspace(name, call) => handle.resolve_in_keyspace(&name, &call).await,
+            Self::Invalid(error) => Err(error),
+        }
+    }
+}
+
+pub(crate) enum Progress<'a> {
+    Unsent(&'a Handle),
+    Sent { handle: &'a Handle, ticket: Spinning<Ticket>, access: Access, core: usize },
+    Boxed(BoxFuture<'a, Result<Output, Error>>),
     Taken,
 }
 
@@ -34,47 +63,47 @@ pub(crate) enum Step<'a, T> {
 #[must_use = "an operation does nothing unless it is awaited"]
 pub struct Reply<'a, T> {
     call: Option<Call>,
-    step: Step<'a, T>,
+    progress: Progress<'a>,
+    convert: Convert<T>,
 }
 
 impl<'a, T> Reply<'a, T> {
     #[inline]
-    pub(crate) const fn new(handle: &'a Handle, call: Call, start: Start<'a, T>) -> Self {
-        Self { call: Some(call), step: Step::Unsent(handle, start) }
+    pub(crate) const fn new(handle: &'a Handle, call: Call, convert: Convert<T>) -> Self {
+        Self { call: Some(call), progress: Progress::Unsent(handle), convert }
     }
 
-    pub(crate) fn boxed(future: impl Future<Output = Result<T, Error>> + Send + 'a) -> Self {
-        Self { call: None, step: Step::Boxed(Box::pin(future)) }
+    pub(crate) fn boxed(
+        future: impl Future<Output = Result<Output, Error>> + Send + 'a,
+        convert: Convert<T>,
+    ) -> Self {
+        Self { call: None, progress: Progress::Boxed(Box::pin(future)), convert }
     }
 }
-
-impl<T> Unpin for Reply<'_, T> {}
 
 impl<T> Future for Reply<'_, T> {
     type Output = Result<T, Error>;
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, step } = &mut *self;
-        if let Step::Unsent(handle, start) = *step {
-            match start(handle, call) {
-                Step::Done(result) => {
-                    *step = Step::Taken;
-                    return Poll::Ready(result);
-                }
-                next => *step = next,
+        let Self { call, progress, convert } = &mut *self;
+        if let Progress::Unsent(handle) = *progress {
+            *progress = Progress::Taken;
+            if let Some(output) = call.as_ref().and_then(|it| handle.read_call(it)) {
+                return Poll::Ready(convert(output));
             }
+            *progress = handle.send(call.take().expect("a call starts once"))?;
         }
-        let result = match step {
-            Step::Sent { handle, ticket, access, core, convert } => {
+        let result = match progress {
+            Progress::Sent { handle, ticket, access, core } => {
                 let result = ready!(Pin::new(ticket).poll(context));
-                result.map_err(|error| handle.refine(error, *access, *core)).and_then(*convert)
+                result.map_err(|error| handle.refine(error, *access, *core))
             }
-            Step::Boxed(future) => ready!(future.as_mut().poll(context)),
+            Progress::Boxed(future) => ready!(future.as_mut().poll(context)),
             _ => panic!("a future is polled after it has completed"),
         };
-        *step = Step::Taken;
-        Poll::Ready(result)
+        *progress = Progress::Taken;
+        Poll::Ready(result.and_then(*convert))
     }
 }
 

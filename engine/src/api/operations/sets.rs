@@ -12,8 +12,14 @@ collection! {
 impl<S: Store> SetHandle<S> {
     /// Returns the number of members.
     #[doc = cancel_safety!(read)]
-    pub fn count(&self) -> S::Reply<'_, u64> {
+    pub fn len(&self) -> S::Reply<'_, u64> {
         self.store.call(self.call(SetRead::Count))
+    }
+
+    /// Returns true if the key is missing or has no elements.
+    #[doc = cancel_safety!(read)]
+    pub fn is_empty(&self) -> S::Reply<'_, bool> {
+        super::is_empty(&self.store, self.call(SetRead::Count))
     }
 
     /// Returns true if the set has this member.

@@ -7,40 +7,43 @@ use std::time::Duration;
 use gridkv_cluster::{ShardRange, Version, WallTime};
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::strings::{StringRead, StringWrite};
-use gridkv_core::commands::embedded::{Call, Current, Update};
+use gridkv_core::commands::embedded::{Call, Current, EntryId, Update};
 use gridkv_core::error::Error;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View};
 use gridkv_storage::Stats;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 
 use super::Store;
-use crate::runtime::closure::abandon_on;
+use super::reply::{Convert, Request};
 
-/// The keys that a closure on a core can use: those of one shard, or all that a
-/// [transaction](crate::Handle::transaction) may span. It has the operations of a
+/// The keys that a closure on a core can use, which are those of one shard. It has the operations of a
 /// [`Handle`](crate::Handle), which return at once. Not `Send`: it stays on its core.
 ///
 /// # Errors
 ///
-/// Those of the same method of a `Handle`, and [`Error::WrongShard`] or [`Error::WrongTag`] for a key
-/// that is out of reach. Outside a transaction, a write can also fail with [`Error::Busy`]. After an
-/// error, the key is unchanged.
+/// Those of the same method of a `Handle`, and [`Error::WrongShard`] for a key of another shard. A write
+/// can also fail with [`Error::Busy`]. After an error, the key is unchanged.
 #[derive(Debug, RefCastCustom)]
 #[repr(transparent)]
 pub struct Shard(View);
 
-/// The [`Store`] of the collections of a [`Shard`].
+/// A [`Shard`] as a [`Store`], for its collections and for tables.
 #[derive(Debug)]
-pub struct InShard<'s>(pub(super) RefCell<&'s mut Shard>);
+pub struct InShard<'s>(RefCell<&'s mut Shard>);
 
 impl Store for InShard<'_> {
-    type Reply<'a, T: FromOutput>
+    type Reply<'a, T>
         = Result<T, Error>
     where
         Self: 'a;
+    type JobId = EntryId;
 
-    fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
-        self.0.borrow_mut().call(&call)
+    fn request<T>(&self, request: Request, convert: Convert<T>) -> Result<T, Error> {
+        match request {
+            Request::Ready(call) => call.run(&mut self.0.borrow_mut().0).and_then(convert),
+            Request::InKeyspace(..) => Err(Error::OnCore),
+            Request::Invalid(error) => Err(error),
+        }
     }
 }
 
@@ -67,18 +70,11 @@ impl Shard {
         &mut self.0
     }
 
-    /// Runs an operation, and keeps the errors that only end an attempt from the application.
-    #[inline]
-    fn run<'s, T>(
-        &'s mut self,
-        work: impl FnOnce(&'s mut View) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        let is_repeatable = self.0.is_repeatable();
-        work(&mut self.0).inspect_err(|error| {
-            if is_repeatable {
-                abandon_on(error);
-            }
-        })
+    /// Returns the shard in the form that the methods of a [`Table`](crate::Table) accept. A table in a
+    /// keyspace fails with [`Error::OnCore`].
+    #[must_use]
+    pub const fn as_store(&mut self) -> InShard<'_> {
+        InShard(RefCell::new(self))
     }
 
     /// Returns the range of tokens that the shard owns.
@@ -144,44 +140,44 @@ impl Shard {
         keys: &[&[u8]],
         visit: impl FnMut(usize, Option<&[u8]>),
     ) -> Result<(), Error> {
-        self.run(|view| view.get_many(keys, visit))
+        self.0.get_many(keys, visit)
     }
 
     /// Returns the value of `key`, borrowed from the store.
     #[inline]
     pub fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
-        self.run(|view| view.get(key.as_ref()))
+        self.0.get(key.as_ref())
     }
 
     /// Like [`Shard::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to numeric
     /// slices require. In-memory values of 512 bytes or more are not copied.
     #[inline]
     pub fn get_aligned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
-        self.run(|view| view.get_aligned(key.as_ref()))
+        self.0.get_aligned(key.as_ref())
     }
 
     /// Returns the value of `key` with its version.
     #[inline]
     pub fn get_versioned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        self.run(|view| view.get_versioned(key.as_ref()))
+        self.0.get_versioned(key.as_ref())
     }
 
     /// Returns true if `key` exists.
     #[inline]
     pub fn exists(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.run(|view| view.exists(key.as_ref()))
+        self.0.exists(key.as_ref())
     }
 
     /// Returns the expiry of `key`: `None` if the key is absent, and `Some(None)` if it never expires.
     #[inline]
     pub fn expires_at(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Option<WallTime>>, Error> {
-        self.run(|view| view.expires_at(key.as_ref()))
+        self.0.expires_at(key.as_ref())
     }
 
     /// Sets `key` to a value that does not expire.
     #[inline]
     pub fn set(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.run(|view| view.set(key.as_ref(), value.as_ref()))
+        self.0.set(key.as_ref(), value.as_ref())
     }
 
     /// Sets `key` to a value if the condition in `options` holds.
@@ -192,13 +188,13 @@ impl Shard {
         value: impl AsRef<[u8]>,
         options: SetOptions,
     ) -> Result<SetOutcome, Error> {
-        self.run(|view| view.set_with(key.as_ref(), value.as_ref(), &options))
+        self.0.set_with(key.as_ref(), value.as_ref(), &options)
     }
 
     /// Deletes `key`, of any type. Returns true if it existed.
     #[inline]
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.run(|view| view.delete(key.as_ref()))
+        self.0.delete(key.as_ref())
     }
 
     /// Deletes `key` if its value still has `version`. Returns true if it was deleted.
@@ -208,19 +204,19 @@ impl Shard {
         key: impl AsRef<[u8]>,
         version: Version,
     ) -> Result<bool, Error> {
-        self.run(|view| view.compare_and_delete(key.as_ref(), version))
+        self.0.compare_and_delete(key.as_ref(), version)
     }
 
     /// Deletes `key` and returns its value.
     #[inline]
     pub fn take(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        self.run(|view| view.take(key.as_ref()))
+        self.0.take(key.as_ref())
     }
 
     /// Sets or removes the expiry of `key`, of any type. Returns true if the key exists.
     #[inline]
     pub fn expire(&mut self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
-        self.run(|view| view.expire(key.as_ref(), expiry))
+        self.0.expire(key.as_ref(), expiry)
     }
 
     /// Appends to the value of `key`, keeping its expiry. Returns the new length in bytes.
@@ -230,13 +226,13 @@ impl Shard {
         key: impl AsRef<[u8]>,
         suffix: impl AsRef<[u8]>,
     ) -> Result<usize, Error> {
-        self.run(|view| view.append(key.as_ref(), suffix.as_ref()))
+        self.0.append(key.as_ref(), suffix.as_ref())
     }
 
     /// Adds `delta` to the decimal integer at `key` and returns the sum. A missing key counts as 0.
     #[inline]
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        self.run(|view| view.increment(key.as_ref(), delta))
+        self.0.increment(key.as_ref(), delta)
     }
 
     /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None` deletes
@@ -247,7 +243,7 @@ impl Shard {
         key: impl AsRef<[u8]>,
         change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
     ) -> Result<T, Error> {
-        self.run(|view| view.update(key.as_ref(), change))
+        self.0.update(key.as_ref(), change)
     }
 
     /// Like [`Shard::update`], but `change` also receives the current time and chooses the expiry. An
@@ -258,7 +254,7 @@ impl Shard {
         key: impl AsRef<[u8]>,
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T, Error> {
-        self.run(|view| view.update_with(key.as_ref(), change))
+        self.0.update_with(key.as_ref(), change)
     }
 
     /// Like [`Handle::compare_and_set`](crate::Handle::compare_and_set).
@@ -290,6 +286,6 @@ impl Shard {
     }
 
     fn call<T: FromOutput>(&mut self, call: &Call) -> Result<T, Error> {
-        self.run(|view| call.run(view)).and_then(T::from_output)
+        call.run(&mut self.0).and_then(T::from_output)
     }
 }

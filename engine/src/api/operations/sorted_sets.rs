@@ -6,7 +6,7 @@ use gridkv_core::commands::embedded::sorted_sets::{SortedSetRead, SortedSetWrite
 use gridkv_core::commands::embedded::{End, Scored};
 
 use super::line::Receiver;
-use super::{AsyncStore, Store, bounds, positions, with_pairs};
+use super::{DirectStore, Store, bounds, positions, with_pairs};
 
 collection! {
     /// The sorted set at one key. Rank 0 has the lowest score, or the highest in the methods that end
@@ -31,8 +31,14 @@ collection! {
 impl<S: Store> SortedSetHandle<S> {
     /// Returns the number of members.
     #[doc = cancel_safety!(read)]
-    pub fn count(&self) -> S::Reply<'_, u64> {
+    pub fn len(&self) -> S::Reply<'_, u64> {
         self.store.call(self.call(SortedSetRead::Count))
+    }
+
+    /// Returns true if the key is missing or has no elements.
+    #[doc = cancel_safety!(read)]
+    pub fn is_empty(&self) -> S::Reply<'_, bool> {
+        super::is_empty(&self.store, self.call(SortedSetRead::Count))
     }
 
     /// Returns the number of members with these scores. O(log n).
@@ -151,7 +157,7 @@ impl<S: Store> SortedSetHandle<S> {
     }
 }
 
-impl<S: AsyncStore> SortedSetHandle<S> {
+impl<S: DirectStore> SortedSetHandle<S> {
     /// Returns a receiver that waits for members and pops them.
     #[must_use]
     pub fn receiver(&self, end: End) -> Receiver<Scored> {

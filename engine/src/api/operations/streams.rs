@@ -3,16 +3,15 @@
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
-use futures_lite::future::or;
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::streams::{StreamRead, StreamWrite, encode_id};
 use gridkv_core::commands::embedded::{Call, End, EntryId, PendingEntry, StreamEntry};
 use gridkv_core::error::Error;
 use gridkv_core::pubsub::{Topic, TopicKind};
 
-use super::{AsyncStore, Store, bounds, resolve, with_pairs};
+use super::{DirectStore, Store, bounds, with_pairs};
 use crate::api::handle::Handle;
-use crate::api::keyspaces::Keyspace;
+use crate::api::pubsub::Subscription;
 
 collection! {
     /// The stream at one key. Each of its consumer groups delivers an entry to one consumer, and keeps
@@ -38,8 +37,14 @@ collection! {
 impl<S: Store> StreamHandle<S> {
     /// Returns the number of entries.
     #[doc = cancel_safety!(read)]
-    pub fn count(&self) -> S::Reply<'_, u64> {
+    pub fn len(&self) -> S::Reply<'_, u64> {
         self.store.call(self.call(StreamRead::Count))
+    }
+
+    /// Returns true if the key is missing or has no elements.
+    #[doc = cancel_safety!(read)]
+    pub fn is_empty(&self) -> S::Reply<'_, bool> {
+        super::is_empty(&self.store, self.call(StreamRead::Count))
     }
 
     /// Returns up to `count` entries that follow `after`.
@@ -162,7 +167,7 @@ const fn following(after: EntryId, count: u64) -> StreamRead {
     StreamRead::Range(End::Front, (Bound::Excluded(after), Bound::Unbounded), count)
 }
 
-impl<S: AsyncStore> StreamHandle<S> {
+impl<S: DirectStore> StreamHandle<S> {
     /// Like [`StreamHandle::read`], but waits for at least one entry.
     #[doc = cancel_safety!(read)]
     pub async fn wait(&self, after: EntryId, count: u64) -> Result<Vec<StreamEntry>, Error> {
@@ -187,35 +192,24 @@ impl<S: AsyncStore> StreamHandle<S> {
     }
 
     async fn wait_for_entries(&self, call: Call) -> Result<Vec<StreamEntry>, Error> {
-        let (handle, keyspace) = self.store.scope();
-        let (mut watched, mut subscriptions) = (None, Vec::<crate::Subscription>::new());
+        let (handle, prefix) = self.store.scope();
+        let (call, mut changes) = (call.with_prefix(prefix), None::<Subscription>);
         loop {
-            let call = resolve(keyspace, &call).await?;
             let entries = Vec::<StreamEntry>::from_output(handle.on_core(call.clone()).await?)?;
             if !entries.is_empty() {
                 return Ok(entries);
             }
-            // The changes end when the key's core stops, which the next attempt reports.
-            match &mut subscriptions[..] {
-                [key] if watched.as_ref() == Some(&call) => _ = key.next().await,
-                [key, catalog] if watched.as_ref() == Some(&call) => {
-                    or(key.next(), catalog.next()).await;
-                }
-                // The next attempt sees the changes that precede the subscriptions.
-                _ => {
-                    subscriptions.clear();
-                    let catalog_key = keyspace.and_then(Keyspace::catalog_key);
-                    for key in [Some(call.key()), catalog_key].into_iter().flatten() {
-                        subscriptions.push(watch(handle, key).await?);
-                    }
-                    watched = Some(call);
-                }
+            match &mut changes {
+                // The changes end when the key's core stops, which the next attempt reports.
+                Some(changes) => _ = changes.next().await,
+                // The next attempt sees the changes that precede the subscription.
+                None => changes = Some(watch(handle, call.key()).await?),
             }
         }
     }
 }
 
-async fn watch(handle: &Handle, key: &[u8]) -> Result<crate::Subscription, Error> {
+async fn watch(handle: &Handle, key: &[u8]) -> Result<Subscription, Error> {
     let token = handle.token_of(key);
     let core = handle.node().layout.core_of(token);
     handle.caller().on_shards(core, move |it| it.shard(token).report_changes()).await?;

@@ -1,6 +1,6 @@
 //! The operations on strings and on keys of any type, as methods of each [`Store`].
 //!
-//! A [`Shard`](crate::Shard) has its own, which copy nothing. So do the reads of a [`Handle`].
+//! A [`Shard`](crate::cores::Shard) has its own, which copy nothing. So do the reads of a [`Handle`].
 
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use super::Store;
 use super::reply::Reply;
 use crate::api::batch::{Batch, BatchEntry};
 use crate::api::blocking::Blocking;
+use crate::api::database::Database;
 use crate::api::handle::Handle;
-use crate::api::handle::enqueue::{Enqueued, WriteTicket};
-use crate::api::keyspaces::Keyspace;
+use crate::api::handle::enqueue::{Enqueued, Enqueuing, WriteTicket};
+use crate::api::transaction::Transaction;
 
 /// Defines the writes for a type. The last two arguments enclose the result of an operation.
 macro_rules! writes {
@@ -152,10 +153,12 @@ macro_rules! reads {
 }
 
 writes!(Handle, write, [Reply<'_,], [>]);
-writes!(Keyspace, write, [Reply<'_,], [>]);
-writes!(Enqueued<'_>, enqueue, [Reply<'_, WriteTicket<], [>>]);
+writes!(Database, write, [Reply<'_,], [>]);
+writes!(Transaction, none, [Reply<'_,], [>]);
+writes!(Enqueued<'_>, enqueue, [Enqueuing<'_,], [>]);
 writes!(Enqueued<'_, Blocking>, none, [Result<WriteTicket<], [>, Error>]);
 writes!(Blocking, none, [Result<], [, Error>]);
 writes!(Batch, none, [BatchEntry<], [>]);
-reads!(Keyspace, read, [Reply<'_,], [>]);
+reads!(Database, read, [Reply<'_,], [>]);
+reads!(Transaction, none, [Reply<'_,], [>]);
 reads!(Batch, none, [BatchEntry<], [>]);

@@ -6,25 +6,26 @@
 pub(crate) mod ordered;
 
 use std::collections::VecDeque;
-use std::ops::{Bound, RangeBounds};
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures_lite::Stream;
-use futures_lite::future::block_on;
+use futures_lite::{Stream, StreamExt as _, stream};
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job;
 use gridkv_core::exec::job::JobResult;
 use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
 use gridkv_core::shard::Shards;
-use gridkv_storage::{KeyOrder, KeyRange};
+use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
 use crate::api::plugin::ScanStep;
+use crate::api::table::codec::{Codec, decode};
 use crate::runtime::mailbox::Message;
 
-const UNORDERED: Error = Error::InvalidArgument("a reverse scan needs `ordered_index` or `lsm`");
+/// The number of values that a scan of entries reads together.
+const VALUE_COUNT_MAX: usize = 32;
 
 type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 
@@ -32,7 +33,6 @@ type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 #[derive(Clone, Debug, Default)]
 struct Position {
     range: KeyRange,
-    order: KeyOrder,
     /// The next token, if the store does not maintain key order.
     token: Option<Token>,
 }
@@ -115,88 +115,44 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Restricts the scan to keys that start with `prefix`; see [`Keys::range`].
+    /// Restricts the remaining part of the scan to keys that start with `prefix`. It still examines all
+    /// keys, unless the backend is `lsm`. For keys in order, use an [`OrderedTable`](crate::OrderedTable).
     #[must_use]
-    pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
-        self.restrict(KeyRange::from_prefix(prefix.into()))
-    }
-
-    /// Intersects the remaining part of the scan with `keys`.
-    fn restrict(mut self, keys: KeyRange) -> Self {
+    pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
+        let keys = KeyRange::from_prefix(prefix.into());
         self.buffered.retain(|key| keys.contains(key));
         self.step = None;
-        self.position = self.position.and_then(|Position { range, order, token }| {
+        self.position = self.position.and_then(|Position { range, token }| {
             let first = range.first.max(keys.first);
             let end = range.end.into_iter().chain(keys.end).min();
-            end.as_ref().is_none_or(|end| first < *end).then_some(Position {
-                range: KeyRange { first, end },
-                order,
-                token,
-            })
+            let is_empty = end.as_ref().is_some_and(|end| first >= *end);
+            (!is_empty).then_some(Position { range: KeyRange { first, end }, token })
         });
-        self
-    }
-
-    /// Restricts the scan to keys in a lexicographic range. A key must satisfy all ranges and
-    /// prefixes that are given.
-    ///
-    /// With `lsm` storage or an [ordered index](crate::Builder::ordered_index), keys are returned
-    /// in order and the cost is proportional to the number of results. Otherwise the scan examines
-    /// all keys and returns them in no particular order. In a cluster, an ordered scan requires
-    /// that all nodes maintain key order.
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
-    /// let store = engine.handle().blocking();
-    /// for day in ["2026-11-30", "2026-12-01", "2026-12-02"] {
-    ///     store.set(day, "")?;
-    /// }
-    /// let december = store.keys()?.range("2026-12-01"..="2026-12-31");
-    /// assert_eq!(december.count(), 2);
-    /// # engine.shutdown()?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
-        // The immediate successor of a key is that key followed by a zero byte.
-        let successor = |key: &K| [key.as_ref(), &[0]].concat();
-        let first = match keys.start_bound() {
-            Bound::Included(key) => key.as_ref().to_vec(),
-            Bound::Excluded(key) => successor(key),
-            Bound::Unbounded => Vec::new(),
-        };
-        let end = match keys.end_bound() {
-            Bound::Included(key) => Some(successor(key)),
-            Bound::Excluded(key) => Some(key.as_ref().to_vec()),
-            Bound::Unbounded => None,
-        };
-        self.restrict(KeyRange { first, end })
-    }
-
-    /// Makes the remaining part of the scan run in descending order, at the same cost. Like the
-    /// ascending order, this needs a store that keeps its keys in order; see [`Keys::range`].
-    /// Otherwise the scan ends with [`Error::InvalidArgument`].
-    #[must_use]
-    pub fn rev(mut self) -> Self {
-        match &mut self.position {
-            Some(Position { order: KeyOrder::Descending, .. }) => {}
-            Some(position) => {
-                // The keys of the last step now come last.
-                self.buffered.drain(..).take(1).for_each(|first| position.range.first = first);
-                (position.order, self.step) = (KeyOrder::Descending, None);
-            }
-            None => self.buffered.make_contiguous().sort_unstable_by(|a, b| b.cmp(a)),
-        }
         self
     }
 
     /// Converts this into a scan over keys and values. Values are read shortly after their keys; a
     /// key that no longer exists by then is skipped.
-    #[must_use]
-    pub const fn entries(self) -> Entries {
-        Entries { keys: self, buffered: VecDeque::new() }
+    pub fn entries(self) -> Entries {
+        Entries { inner: Box::pin(self.into_entries(0)), types: PhantomData }
+    }
+
+    /// Returns the keys that hold strings, without their first `prefix_len` bytes, and their values.
+    fn into_entries(self, prefix_len: usize) -> impl Stream<Item = Result<KeyValue, Error>> + Send {
+        let read_batch = move |mut scan: Self| async move {
+            let first = match Self::next(&mut scan).await.transpose()? {
+                Ok(first) => first,
+                Err(error) => return Some((vec![Err(error)], scan)),
+            };
+            let count = scan.buffered.len().min(VALUE_COUNT_MAX - 1);
+            let keys: Vec<_> = [first].into_iter().chain(scan.buffered.drain(..count)).collect();
+            let values = scan.handle.get_each(keys.iter()).await;
+            let entries = keys.into_iter().zip(values).filter_map(|(mut key, value)| {
+                Some(value.transpose()?.map(|value| (key.split_off(prefix_len), value)))
+            });
+            Some((entries.collect(), scan))
+        };
+        stream::unfold(self, read_batch).flat_map(stream::iter).fuse()
     }
 
     /// Returns the next key, or `None` at the end of the scan.
@@ -221,10 +177,7 @@ impl Keys {
             self.step = None;
             match result {
                 Ok((keys, position)) => (self.buffered, self.position) = (keys.into(), position),
-                Err(error) => {
-                    self.position.take_if(|_| error == UNORDERED);
-                    return Poll::Ready(Some(Err(error)));
-                }
+                Err(error) => return Poll::Ready(Some(Err(error))),
             }
         }
     }
@@ -241,19 +194,32 @@ impl Stream for Keys {
 /// A key and its value.
 type KeyValue = (Vec<u8>, Vec<u8>);
 
-/// A scan over keys and their values; see [`Keys::entries`].
-#[derive(Debug)]
-pub struct Entries {
-    keys: Keys,
-    buffered: VecDeque<Result<KeyValue, Error>>,
+/// A scan over keys and their values; see [`Keys::entries`] and [`Table::entries`](crate::Table::entries).
+/// It implements [`Stream`].
+#[must_use = "a scan reads nothing until it is polled"]
+pub struct Entries<K = Vec<u8>, V = Vec<u8>> {
+    inner: stream::Boxed<Result<KeyValue, Error>>,
+    types: PhantomData<fn(K, V)>,
 }
 
-impl Entries {
-    /// Changes the scan of the keys. The values that have been read ahead are read again.
-    pub(crate) fn map_keys(mut self, change: impl FnOnce(Keys) -> Keys) -> Self {
-        let unread = self.buffered.into_iter().flatten().rev();
-        unread.for_each(|(key, _)| self.keys.buffered.push_front(key));
-        change(self.keys).entries()
+impl<K, V> std::fmt::Debug for Entries<K, V> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Entries").finish_non_exhaustive()
+    }
+}
+
+impl<K: Codec, V: Codec> Entries<K, V> {
+    /// Returns a scan over the keys with a prefix, which is removed from them. It ends if `prefix` fails.
+    pub(super) fn with_prefix(
+        prefix: impl Future<Output = Result<(Handle, Vec<u8>), Error>> + Send + 'static,
+    ) -> Self {
+        let start = |found: Result<(Handle, Vec<u8>), Error>| match found {
+            Ok((handle, prefix)) => {
+                handle.keys().prefix(&prefix[..]).into_entries(prefix.len()).boxed()
+            }
+            Err(error) => stream::once(Err(error)).boxed(),
+        };
+        Self { inner: stream::once_future(prefix).flat_map(start).boxed(), types: PhantomData }
     }
 
     /// Returns the next key that holds a string, with its value, or `None` at the end of the scan.
@@ -261,80 +227,37 @@ impl Entries {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Handle::get`]. The scan can continue; a key whose value could
-    /// not be read is skipped.
+    /// Those of [`Handle::get`], and [`Error::Codec`]. The scan can continue; an entry that could not be
+    /// read or decoded is skipped.
     #[doc = cancel_safety!(stream)]
-    pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
-        /// The number of values read per batch.
-        const BATCH: usize = 32;
-        while self.buffered.is_empty() {
-            let Some(first) = self.keys.next().await? else { break };
-            let Keys { handle, buffered: keys, .. } = &mut self.keys;
-            keys.push_front(first);
-            let values = handle.get_each(keys.iter().take(BATCH)).await;
-            for (key, value) in keys.drain(..values.len()).zip(values) {
-                let entry = value.map(|it| Some((key, it?)));
-                self.buffered.extend(entry.transpose());
-            }
-        }
-        self.buffered.pop_front().transpose()
+    pub async fn next(&mut self) -> Result<Option<(K, V)>, Error> {
+        self.try_next().await
     }
 }
 
-/// A blocking iterator over [`Keys`], for threads without an async executor.
-#[derive(Debug)]
-pub struct BlockingKeys(pub(crate) Keys);
+impl<K: Codec, V: Codec> Stream for Entries<K, V> {
+    type Item = Result<(K, V), Error>;
 
-impl BlockingKeys {
-    /// Restricts the scan to keys that start with `prefix`; see [`Keys::prefix`].
-    #[must_use]
-    pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
-        Self(self.0.prefix(prefix))
-    }
-
-    /// Restricts the scan to keys in a lexicographic range; see [`Keys::range`].
-    #[must_use]
-    pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
-        Self(self.0.range(keys))
-    }
-
-    /// Makes the scan run in descending order; see [`Keys::rev`].
-    #[must_use]
-    pub fn rev(self) -> Self {
-        Self(self.0.rev())
-    }
-
-    /// Converts this into an iterator over keys and values; see [`Keys::entries`].
-    pub fn entries(self) -> impl Iterator<Item = Result<KeyValue, Error>> {
-        let mut entries = self.0.entries();
-        std::iter::from_fn(move || block_on(entries.next()).transpose())
-    }
-}
-
-impl Iterator for BlockingKeys {
-    type Item = Result<Vec<u8>, Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        block_on(self.0.next()).transpose()
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let entry = ready!(self.inner.as_mut().poll_next(context));
+        Poll::Ready(
+            entry.map(|it| it.and_then(|(key, value)| Ok((decode(&key)?, decode(&value)?)))),
+        )
     }
 }
 
 /// Runs one scan step in key order, or in token order if the store does not maintain key order.
 async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
     handle.await_enqueued().await?;
-    let Position { range, order, token } = position;
+    let Position { range, token } = position;
     if token.is_none()
-        && let Some((keys, next)) = ordered::step(&handle, &range, order).await?
+        && let Some((keys, next)) = ordered::step(&handle, &range).await?
     {
-        let position =
-            next.map(|next| Position { range: range.resume_at(next, order), order, token: None });
-        return Ok((keys, position));
-    }
-    if order == KeyOrder::Descending {
-        return Err(UNORDERED);
+        let resume_at = |first| Position { range: KeyRange { first, ..range }, token: None };
+        return Ok((keys, next.map(resume_at)));
     }
     let (keys, next) = step_by_token(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
-    Ok((keys, next.map(|token| Position { range, order, token: Some(token) })))
+    Ok((keys, next.map(|token| Position { range, token: Some(token) })))
 }
 
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.
@@ -395,7 +318,7 @@ mod tests {
         while let Some(from) = at {
             assert!(from.to_string().parse::<u64>().unwrap() < 10_u64.pow(14));
             assert_eq!(from.token().and_then(Cursor::before), Some(from));
-            let page = block_on(store.scan(from, "")).unwrap();
+            let page = writer.scan(from, "").unwrap();
             found.extend(page.keys);
             at = page.next;
         }

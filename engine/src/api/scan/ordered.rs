@@ -21,11 +21,8 @@ const STEP_KEYS: usize = 256;
 type OrderedStep = ScanStep<Vec<u8>>;
 
 /// Returns the next keys of a range, or `None` if a store does not maintain key order.
-pub(super) async fn step(
-    handle: &Handle,
-    range: &KeyRange,
-    order: KeyOrder,
-) -> Result<Option<OrderedStep>, Error> {
+pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
+    let order = KeyOrder::Ascending;
     if let Some(cluster) = handle.cluster() {
         return cluster.scan_by_key(handle, range, order, STEP_KEYS).await;
     }

@@ -18,8 +18,10 @@ use std::time::Duration;
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgMatches, Command};
+use gridkv::Engine;
+use gridkv::config::{Config, OPTIONS, OptionInfo};
+use gridkv::node::ReloadReport;
 use gridkv::storage::{Backend, Registry, Retention};
-use gridkv::{Config, Engine, OPTIONS, OptionInfo, ReloadReport};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::stdio::stderr;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};

@@ -5,7 +5,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, Handle, Health, HealthVerdict};
+use gridkv::node::{Health, HealthVerdict};
+use gridkv::{Engine, Error, Handle};
 use sd_notify::NotifyState;
 
 /// Interval at which the node's health is checked.

@@ -10,7 +10,7 @@ use gridkv_cluster::ShardRange;
 use gridkv_core::error::{Outcome, error_chain};
 use gridkv_core::machine::{Core, CoreSetup};
 use gridkv_core::pubsub::changed::ChangedKeys;
-use gridkv_core::shard::indexes::{IndexOptions, RemovalListener};
+use gridkv_core::shard::indexes::RemovalListener;
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
@@ -140,13 +140,11 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     core
 }
 
-/// Attaches the ordered index and removal listener to a shard, as configured.
+/// Attaches the removal listener to a shard, as configured.
 fn open_indexes(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
-    // `lsm` keeps its keys in order already.
-    let is_ordered = config.has_ordered_index && config.storage != "lsm";
     let has_observers = node.removal_listener.is_some() || node.may_have_tracking_clients();
-    if !is_ordered && !has_observers {
+    if !has_observers {
         return Ok(());
     }
     let listener = node.removal_listener.clone().map(|listener| -> RemovalListener {
@@ -156,7 +154,7 @@ fn open_indexes(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenE
             }
         })
     });
-    let reporting = shard.open_indexes(IndexOptions { is_ordered, listener });
+    let reporting = shard.open_indexes(listener);
     if reporting == Reporting::Nothing && node.removal_listener.is_some() {
         let problem = "`on_removal` needs a backend with `Records::observe`";
         return Err(invalid_option("storage", problem));
@@ -167,7 +165,7 @@ fn open_indexes(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenE
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
     io.close_private_ring();
-    let problem = "cannot read all keys for `ordered_index` or `on_removal`";
+    let problem = "cannot read all keys for `on_removal`";
     loaded.map_err(|error| OpenError::Storage(format!("{problem}: {error}")))
 }
 

@@ -1,10 +1,10 @@
-//! Estimates how many requests to wait for with [`Idle::Batch`](crate::Idle::Batch).
+//! Estimates how many requests to wait for with [`Idle::Batch`](crate::config::Idle::Batch).
 //!
 //! A core that is faster than its clients wakes up every few requests, which costs more than
 //! serving them. Waiting for a batch pays off only if requests arrive soon and from many clients,
 //! because a client that is waiting for a reply sends nothing more.
 //!
-//! [`Idle::Auto`](crate::Idle::Auto) waits only for *bulk traffic*: pipelines and large values,
+//! [`Idle::Auto`](crate::config::Idle::Auto) waits only for *bulk traffic*: pipelines and large values,
 //! whose clients have chosen throughput over latency.
 
 use std::time::{Duration, Instant};

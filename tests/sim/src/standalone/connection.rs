@@ -193,8 +193,12 @@ impl Connection {
         job: Box<dyn Job>,
         job_result: JobResult<T>,
     ) -> Result<T, Error> {
-        self.node().mailboxes[core][self.core].push_back(Envelope::Job(job));
+        self.post(core, job);
         job_result.await.map_err(|_| Error::Interrupted)?
+    }
+
+    pub(super) fn post(&self, core: usize, job: Box<dyn Job>) {
+        self.node().mailboxes[core][self.core].push_back(Envelope::Job(job));
     }
 
     /// Starts a request. `begin` either writes the reply and returns the durability point that it

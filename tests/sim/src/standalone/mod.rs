@@ -18,6 +18,7 @@ mod fanout;
 mod history;
 mod node;
 mod properties;
+mod transactions;
 mod workload;
 
 use std::cell::RefCell;
@@ -102,7 +103,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "aborts by WATCH",
         "evictions",
         "shared reads",
-        "range scans",
+        "expired interactive jobs",
         "pub/sub: throttled publishers",
         "pub/sub: subscribers complete",
         "pub/sub: subscribers Backlog",

@@ -51,8 +51,6 @@ pub(super) struct NodeOptions {
     mail_count_max: usize,
     /// Simulated duration of each piece of timed work. A nonzero value makes transactions yield.
     clock_step: Duration,
-    /// If set, shards maintain key order for range scans.
-    pub(super) is_ordered: bool,
     /// The free space of each disk after the initial load, unless it is unlimited.
     free_disk_bytes: Option<u64>,
     /// The size of the largest values. The largest choice exceeds a segment.
@@ -80,7 +78,6 @@ impl NodeOptions {
             cache_bytes_max: [0, 4 << 10, 1 << 20][rng.usize(..3)],
             mail_count_max: [1, 1_000][rng.usize(..2)],
             clock_step: Duration::from_micros([0, 500][rng.usize(..2)]),
-            is_ordered: rng.u8(..3) == 0,
             free_disk_bytes: rng.bool().then(|| rng.u64(..2 << 20)),
             value_bytes: [3_000, 3_000, 30_000, 100_000, 200_000][rng.usize(..5)],
             waiting_bytes_max: [1, usize::MAX][rng.usize(..2)],
@@ -189,7 +186,7 @@ impl Node {
             core.budget().working_memory().replace(Arc::clone(&working_memory));
             Scarcity::from_seed(self.rng.u64(..)).apply(core);
         }
-        let open_indexes = |core| SharedReads::open(core, self.options.is_ordered);
+        let open_indexes = SharedReads::open;
         self.shared_reads = self.cores.iter_mut().flatten().map(open_indexes).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.mailboxes = (0..layout.core_count).map(inbox).collect();

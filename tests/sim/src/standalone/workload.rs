@@ -1,21 +1,20 @@
 //! The client workload. The keys of a *group* are written and read both together and individually.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use gridkv_cluster::{ShardRange, Timestamp, Token};
+use gridkv_cluster::{Timestamp, Token};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job;
-use gridkv_core::exec::job::{JobHeader, ReplicationHooks};
 use gridkv_core::exec::transaction::Watch;
 use gridkv_core::resp::Value;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::scan;
-use gridkv_core::shard::{Key, Shard, View, roll_logs};
+use gridkv_core::shard::{Key, Shard, roll_logs};
 use gridkv_storage::file::{RestoreWindow, cuts_of_copies, read_copies};
-use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::connection::Connection;
 use super::history::{Action, List, Outcome};
+use super::transactions::Attempt;
 use crate::token_of;
 use crate::workloads::backup::copy_files;
 use crate::world::store;
@@ -111,8 +110,8 @@ pub(super) async fn run_client(client: Connection) {
             20..25 => client.append_merged(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
-            52..54 => client.append_in_closure(&keys[client.random(keys.len())..][..1]).await,
-            54..57 => client.append_in_closure(keys).await,
+            52..54 => client.append_in_transaction(&keys[client.random(keys.len())..][..1]).await,
+            54..57 => client.append_in_transaction(keys).await,
             57..65 => client.rename(client.random(RENAMED_COUNT)).await,
             65..67 => client.scan_keys().await,
             67..69 if options.has_disks => client.snapshot(keys).await,
@@ -139,7 +138,7 @@ impl Connection {
         self.node().rng.usize(..count)
     }
 
-    fn core_of(&self, token: Token) -> usize {
+    pub(super) fn core_of(&self, token: Token) -> usize {
         self.node().options.layout.core_of(token)
     }
 
@@ -247,25 +246,24 @@ impl Connection {
         self.complete_write(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
     }
 
-    /// Appends through a closure, as `Handle::transaction` does, so the core does not know in
-    /// advance which keys are used.
-    async fn append_in_closure(&self, keys: &[String]) {
-        let (number, keys) = (self.begin(keys, Action::Append), keys.to_vec());
-        let (token, suffix) =
-            (token_of(keys[self.random(keys.len())].as_bytes()), format!("{number},"));
-        let append = move |view: &mut View| {
-            keys.iter().try_for_each(|key| view.append(key.as_bytes(), suffix.as_bytes()).map(drop))
+    /// Reads and appends as `Handle::transaction` does. The reads of a failed attempt are checked too.
+    async fn append_in_transaction(&self, keys: &[String]) {
+        let patience = [None, Some(Duration::ZERO), Some(Duration::from_secs(1))][self.random(3)];
+        let mut attempt = Attempt::new(self, patience);
+        // An interactive job returns values before they are durable.
+        let read = patience.is_none().then(|| self.begin(keys, Action::Read(Vec::new())));
+        let Ok(Some(values)) = attempt.read(keys).await else { return };
+        if let Some(read) = read {
+            let lists = values.iter().map(|it| parse_list(it)).collect();
+            self.node().history.complete_read(read, Action::Read(lists));
+        }
+        let number = self.begin(keys, Action::Append);
+        let reply = match attempt.commit(keys, &values, &format!("{number},")).await {
+            Ok(true) => Value::Integer(1),
+            Ok(false) => Value::Null,
+            Err(error) => Value::Error(Failure::from(error).to_string().into()),
         };
-        let work = move |view: &mut View| view.with_any_key(|it| it.transaction(&append));
-        let (job, job_result) = job::retryable_with_key(
-            JobHeader::ANY_KEY,
-            token.slot().first(),
-            work,
-            ReplicationHooks::default(),
-        );
-        let refusal = |error: Error| Value::Error(Failure::from(error).to_string().into());
-        let result = self.call(self.core_of(token), job, job_result).await;
-        self.complete_write(number, &result.map_or_else(refusal, |_| Value::Integer(1)));
+        self.complete_write(number, &reply);
     }
 
     /// Sends a pipeline of single-key writes and reads.
@@ -388,14 +386,7 @@ impl Connection {
     /// Scans the write-once keys.
     pub(super) async fn scan_keys(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
-        let is_ordered = self.node().options.is_ordered;
-        let budget = [10, 256][self.random(2)];
-        let keys = if is_ordered && self.random(2) == 0 {
-            self.scan_range(budget).await
-        } else {
-            self.scan_tokens(budget).await
-        };
-        let Ok(keys) = keys else { return };
+        let Ok(keys) = self.scan_tokens([10, 256][self.random(2)]).await else { return };
         let mut counts = vec![0; self.node().options.filler_count];
         keys.iter().for_each(|key| counts[parse_list(&key[FILLER.len()..])[0]] += 1);
         self.node().history.complete_read(number, Action::Scan(counts));
@@ -423,32 +414,6 @@ impl Connection {
                 return Ok(all);
             }
         }
-    }
-
-    /// Scans by prefix, in key order.
-    async fn scan_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
-        let (mut all, mut range) = (Vec::new(), KeyRange::from_prefix(FILLER.into()));
-        let shard_count = self.node().options.layout.shard_count;
-        let order = [KeyOrder::Ascending, KeyOrder::Descending][self.random(2)];
-        loop {
-            let mut steps = Vec::new();
-            for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
-                let range = range.clone();
-                let (job, job_result) = job::scan_step(move |shards| {
-                    scan::by_key(shards, first, &range, order, budget)
-                });
-                let step = self.call(self.core_of(first), job, job_result).await?;
-                steps.push(step.expect("shards keep the order of keys"));
-            }
-            let (keys, next) = scan::merge(steps, order);
-            all.extend(keys);
-            let Some(next) = next else { break };
-            range = range.resume_at(next, order);
-        }
-        let all: Vec<_> = order.arrange(all.into_iter()).collect();
-        assert!(all.is_sorted(), "a range scan is out of order");
-        self.node().report.count("range scans");
-        Ok(all)
     }
 
     fn on_all_shards<T>(&self, work: fn(&mut Shard) -> T) -> Vec<T> {

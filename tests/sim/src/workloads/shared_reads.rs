@@ -6,9 +6,8 @@ use gridkv_cluster::{Now, ShardRange, Token, Version, WallTime};
 use gridkv_core::exec::job::Access;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;
-use gridkv_core::shard::indexes::IndexOptions;
+use gridkv_storage::Record;
 use gridkv_storage::shared::SharedReader;
-use gridkv_storage::{ReadError, Record};
 
 /// The value and version that a read has returned, if any.
 pub(crate) type Found = Option<(Vec<u8>, Version)>;
@@ -26,16 +25,12 @@ pub(crate) struct SharedReads {
 }
 
 impl SharedReads {
-    /// Opens the views of a core whose stores were just opened. With `is_ordered`, the views also
-    /// maintain key order.
-    pub(crate) fn open(core: &mut Core, is_ordered: bool) -> Self {
+    /// Opens the views of a core whose stores were just opened.
+    pub(crate) fn open(core: &mut Core) -> Self {
         let readers = core.share_reads().into_iter().zip(core.shards.iter());
         let readers = readers.map(|((_, reader), shard)| (shard.range(), reader)).collect();
         for shard in core.shards.iter_mut() {
-            shard.open_indexes(IndexOptions { is_ordered, listener: None });
-            // A simulated disk makes progress whenever its store polls it, so there is no need to
-            // wait.
-            shard.load_keys(|| Ok::<_, ReadError>(())).expect("a store that opens can be read");
+            shard.open_indexes(None);
         }
         Self { readers, keys: Vec::new(), step_count: 0 }
     }

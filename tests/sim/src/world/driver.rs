@@ -139,7 +139,7 @@ impl Core {
             let bytes = gridkv_storage::replica::BACKLOG_BYTES_MAX;
             machine.shards.iter_mut().for_each(|shard| shard.set_backlog_limit(bytes));
         }
-        let shared_reads = SharedReads::open(&mut machine, false);
+        let shared_reads = SharedReads::open(&mut machine);
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }
 

@@ -13,6 +13,7 @@ use super::sets::{SetRead, SetWrite};
 use super::sorted_sets::{SortedSetRead, SortedSetWrite};
 use super::streams::{StreamRead, StreamWrite};
 use super::strings::{StringRead, StringWrite};
+use super::tables::{TableRead, TableWrite};
 use super::{Args, Output};
 use crate::error::Result;
 use crate::exec::job::{Access, Completion, Job, JobHeader, ReplicationHooks, with_completion};
@@ -55,10 +56,14 @@ pub enum Operation {
     StreamWrite(StreamWrite),
     /// Uses a work queue.
     Queue(QueueOperation),
+    /// Reads an ordered table.
+    TableRead(TableRead),
+    /// Changes an ordered table.
+    TableWrite(TableWrite),
 }
 
 /// How an operation affects its keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     /// It changes nothing.
     Read,
@@ -80,7 +85,7 @@ macro_rules! conversions {
 }
 
 conversions!(StringRead StringWrite HashRead HashWrite ListRead ListWrite SetRead SetWrite);
-conversions!(SortedSetRead SortedSetWrite StreamRead StreamWrite);
+conversions!(SortedSetRead SortedSetWrite StreamRead StreamWrite TableRead TableWrite);
 
 impl From<QueueOperation> for Operation {
     fn from(operation: QueueOperation) -> Self {
@@ -99,6 +104,7 @@ impl Operation {
             Self::SetWrite(it) => it.is_producer(),
             Self::SortedSetWrite(it) => it.is_producer(),
             Self::StreamWrite(it) => it.is_producer(),
+            Self::TableWrite(it) => matches!(it, TableWrite::Set),
             Self::Queue(QueueOperation::Count) => return Effect::Read,
             Self::Queue(it) => matches!(it, QueueOperation::Push | QueueOperation::PushAfter(_)),
             _ => return Effect::Read,
@@ -116,12 +122,29 @@ impl Operation {
         }
     }
 
-    /// Runs the operation. After an error, nothing has changed.
-    pub(super) fn run(&self, view: &mut View, key: Key<'_>, args: Args<'_>) -> Result<Output> {
+    /// Returns true if a transaction has no result for it, and therefore runs it later.
+    #[must_use]
+    pub const fn is_deferrable(&self) -> bool {
+        matches!(
+            self,
+            Self::StringWrite(StringWrite::Set)
+                | Self::TableWrite(TableWrite::Set)
+                | Self::Queue(QueueOperation::Push | QueueOperation::PushAfter(_))
+        )
+    }
+
+    /// Runs the operation, as if it were [made at](Call::made_at) `time`. After an error, nothing has changed.
+    pub(super) fn run(
+        &self,
+        view: &mut View,
+        key: Key<'_>,
+        args: Args<'_>,
+        time: WallTime,
+    ) -> Result<Output> {
         let role = if self.effect() == Effect::Consume { Role::Consumer } else { Role::Producer };
         view.with_role(role, |view| match self {
-            Self::StringRead(it) => it.run(view, key),
-            Self::StringWrite(it) => it.run(view, key, args),
+            Self::StringRead(it) => it.run(view, key, time),
+            Self::StringWrite(it) => it.run(view, key, args, time),
             Self::HashRead(it) => it.run(view, key, args),
             Self::HashWrite(it) => it.run(view, key, args),
             Self::ListRead(it) => List::read(view, key, |list| it.run(list)),
@@ -130,9 +153,11 @@ impl Operation {
             Self::SetWrite(it) => it.run(view, key, args),
             Self::SortedSetRead(it) => SortedSet::read(view, key, |set| it.run(set, args)),
             Self::SortedSetWrite(it) => SortedSet::update(view, key, |set| it.run(set, args)),
-            Self::StreamRead(it) => Stream::read(view, key, |stream| it.run(stream, args)),
-            Self::StreamWrite(it) => Stream::update(view, key, |stream| it.run(stream, args)),
-            Self::Queue(it) => it.run(view, key, args),
+            Self::StreamRead(it) => Stream::read(view, key, |stream| it.run(stream, args, time)),
+            Self::StreamWrite(it) => Stream::update(view, key, |stream| it.run(stream, args, time)),
+            Self::Queue(it) => it.run(view, key, args, time),
+            Self::TableRead(it) => SortedSet::read(view, key, |set| it.run(set, args)),
+            Self::TableWrite(it) => SortedSet::update(view, key, |set| it.run(set, args)),
         })
     }
 }
@@ -143,13 +168,15 @@ pub struct Call {
     operation: Operation,
     /// The key and the arguments, each after its length.
     bytes: SmallVec<[u8; INLINE_BYTES]>,
+    /// See [`Call::made_at`].
+    pub(super) time: Option<WallTime>,
 }
 
 impl Call {
     /// Creates a call without arguments.
     #[inline(always)]
     pub fn new(operation: impl Into<Operation>, key: &[u8]) -> Self {
-        let mut call = Self { operation: operation.into(), bytes: SmallVec::new() };
+        let mut call = Self { operation: operation.into(), bytes: SmallVec::new(), time: None };
         call.push(key);
         call
     }
@@ -172,11 +199,21 @@ impl Call {
         self
     }
 
+    /// Fixes the time from which the call computes expiries, delays, times to live and stream IDs, so that
+    /// it has the same result and effect whenever it runs. By default that is the time of its view, which
+    /// always decides whether a key has expired.
+    #[must_use]
+    pub const fn made_at(mut self, time: WallTime) -> Self {
+        self.time = Some(time);
+        self
+    }
+
     /// Returns the same call on the keys that have this prefix.
     #[must_use]
     pub fn with_prefix(&self, prefix: &[u8]) -> Self {
         let keys = self.keys().map(|key| [prefix, key].concat());
-        let call = Self { operation: self.operation.clone(), bytes: SmallVec::new() };
+        let call =
+            Self { operation: self.operation.clone(), bytes: SmallVec::new(), time: self.time };
         call.with(keys).with(self.strings().skip(self.keys().count()))
     }
 
@@ -233,13 +270,14 @@ impl Call {
     /// Those of [`View::set`] and of the type. Nothing has changed in that case.
     pub fn run(&self, view: &mut View) -> Result<Output> {
         let key = view.checked_key(self.key())?;
-        self.operation.run(view, key, &self.args())
+        self.run_at(view, key.token)
     }
 
     /// Like [`Call::run`], if the token of the key is known to belong to the view.
     #[inline]
     pub(crate) fn run_at(&self, view: &mut View, token: Token) -> Result<Output> {
-        self.operation.run(view, Key { bytes: self.key(), token }, &self.args())
+        let time = self.time.unwrap_or_else(|| view.now());
+        self.operation.run(view, Key { bytes: self.key(), token }, &self.args(), time)
     }
 
     /// Computes a read from the live record of its key alone, on any thread. Returns `None` if it
@@ -259,6 +297,9 @@ impl Call {
             Operation::ListRead(it) => read_root(root()?, Kind::List, |c| it.run(&mut List(c))),
             Operation::SetRead(it) => read_root(root()?, Kind::Set, |c| it.run(&mut Set(c), args)),
             Operation::SortedSetRead(it) => {
+                read_root(root()?, Kind::SortedSet, |c| it.run(&mut SortedSet(c), args))
+            }
+            Operation::TableRead(it) => {
                 read_root(root()?, Kind::SortedSet, |c| it.run(&mut SortedSet(c), args))
             }
             _ => return None,
@@ -312,6 +353,7 @@ impl Call {
             level: level.filter(|_| !has_second_key).unwrap_or(Level::Linearizable),
             payload_bytes: self.payload_bytes(),
             ordered_at,
+            plan: None,
         };
         let hooks = ReplicationHooks {
             set_version: Some(|output, version| {

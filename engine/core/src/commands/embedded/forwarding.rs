@@ -12,6 +12,7 @@ use rkyv::rancor;
 use rkyv::util::AlignedVec;
 
 use super::strings::StringRead;
+use super::transaction::forwarding as replays;
 use super::{Call, Effect, Operation, Output};
 use crate::exec::equivalent::EquivalentCommand;
 use crate::exec::job::Access;
@@ -24,7 +25,7 @@ const FORMAT: &[u8] = b"1";
 /// The offsets of an archive have 32 bits.
 const OUTPUT_BYTES_MAX: usize = 1 << 30;
 
-fn aligned(bytes: &[u8]) -> AlignedVec {
+pub(super) fn aligned(bytes: &[u8]) -> AlignedVec {
     let mut buffer = AlignedVec::with_capacity(bytes.len());
     buffer.extend_from_slice(bytes);
     buffer
@@ -39,44 +40,34 @@ pub(super) fn command(call: &Call) -> Option<EquivalentCommand<Output>> {
     let operation = rkyv::to_bytes::<rancor::Error>(call.operation()).ok()?;
     let head = [b"GRIDKV", name, call.key(), FORMAT, &operation];
     let args = head.into_iter().chain(call.strings().skip(1)).map(<[u8]>::to_vec).collect();
-    let decode = |reply| match reply {
-        Value::Bulk(bytes) => rkyv::from_bytes::<Output, rancor::Error>(&aligned(&bytes)).ok(),
-        _ => None,
-    };
-    Some(EquivalentCommand { args, decode })
+    Some(EquivalentCommand { args, decode: decode_output })
+}
+
+pub(super) fn decode_output(reply: Value) -> Option<Output> {
+    let Value::Bulk(bytes) = reply else { return None };
+    rkyv::from_bytes::<Output, rancor::Error>(&aligned(&bytes)).ok()
 }
 
 /// `GRIDKV CALL` and `GRIDKV CALL_RO`
 pub(crate) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
+    if let [_, name, _, replays::FORMAT, archive] = call.args {
+        return replays::execute(call, archive, is_keyword(name, "CALL_RO"));
+    }
     let [_, name, _, FORMAT, operation, args @ ..] = call.args else { return Err(Failure::Syntax) };
     let operation = rkyv::from_bytes::<Operation, rancor::Error>(&aligned(operation))
         .ok()
         .filter(|it| (it.effect() == Effect::Read) == is_keyword(name, "CALL_RO"))
         .ok_or(Failure::Syntax)?;
-    let output = operation.run(call.view, call.key, args)?;
-    let archive = (memory_bytes(&output) <= OUTPUT_BYTES_MAX)
-        .then(|| rkyv::to_bytes::<rancor::Error>(&output).ok());
-    call.reply.bulk(&archive.flatten().ok_or(Failure::Syntax)?);
-    Ok(())
+    let now = call.view.now();
+    let output = operation.run(call.view, call.key, args, now)?;
+    reply_with(call, &output)
 }
 
-/// Returns an upper bound on the size of an archive, apart from a constant.
-fn memory_bytes(output: &Output) -> usize {
-    fn sum<'a>(strings: impl IntoIterator<Item = &'a Vec<u8>>) -> usize {
-        strings.into_iter().map(|it| 64 + it.len()).sum()
-    }
-    match output {
-        Output::Value(it) => sum(it),
-        Output::Values(it) | Output::MemberPage((it, _)) => sum(it),
-        Output::OptionalValues(it) => 16 * it.len() + sum(it.iter().flatten()),
-        Output::Fields(it) | Output::FieldPage((it, _)) => sum(it.keys().chain(it.values())),
-        Output::Member(it) => sum(it.iter().map(|it| &it.0)),
-        Output::Members(it) => sum(it.iter().map(|it| &it.0)),
-        Output::Entries(it) => sum(it.iter().flat_map(|it| &it.fields).flat_map(|(a, b)| [a, b])),
-        Output::Pending(it) => sum(it.iter().map(|it| &it.consumer)),
-        Output::Attempt(it) => sum(it.job.iter().map(|it| &it.payload)),
-        _ => 0,
-    }
+pub(super) fn reply_with(call: &mut KeyCall<'_, '_>, output: &Output) -> Result {
+    let archive = (output.memory_bytes() <= OUTPUT_BYTES_MAX)
+        .then(|| rkyv::to_bytes::<rancor::Error>(output).ok());
+    call.reply.bulk(&archive.flatten().ok_or(Failure::Syntax)?);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -15,6 +15,8 @@ pub mod sets;
 pub mod sorted_sets;
 pub mod streams;
 pub mod strings;
+pub mod tables;
+pub mod transaction;
 mod update;
 
 use std::ops::Range;

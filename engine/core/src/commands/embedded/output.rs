@@ -156,6 +156,29 @@ outputs! {
     QueueCounts(QueueCounts),
 }
 
+impl Output {
+    /// Returns an upper bound on its memory and on the size of its archive, apart from a constant.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        fn sum<'a>(strings: impl IntoIterator<Item = &'a Vec<u8>>) -> usize {
+            strings.into_iter().map(|it| 64 + it.len()).sum()
+        }
+        match self {
+            Self::Value(it) => sum(it),
+            Self::Versioned(it) => sum(it.iter().map(|it| &it.value)),
+            Self::Values(it) | Self::MemberPage((it, _)) => sum(it),
+            Self::OptionalValues(it) => 16 * it.len() + sum(it.iter().flatten()),
+            Self::Fields(it) | Self::FieldPage((it, _)) => sum(it.keys().chain(it.values())),
+            Self::Member(it) => sum(it.iter().map(|it| &it.0)),
+            Self::Members(it) => sum(it.iter().map(|it| &it.0)),
+            Self::Entries(it) => sum(it.iter().flat_map(|it| &it.fields).flat_map(|(a, b)| [a, b])),
+            Self::Pending(it) => sum(it.iter().map(|it| &it.consumer)),
+            Self::Attempt(it) => sum(it.job.iter().map(|it| &it.payload)),
+            _ => 0,
+        }
+    }
+}
+
 /// Only a faulty node can reply with a result of another type.
 const MISMATCH: Error = Error::Unknown { why: gridkv_cluster::quorum::OpError::NoLeader };
 

@@ -123,12 +123,18 @@ fn score(time: WallTime) -> f64 {
 }
 
 impl QueueOperation {
-    pub(super) fn run(&self, view: &mut View, jobs: Key<'_>, args: Args<'_>) -> Result<Output> {
+    pub(super) fn run(
+        &self,
+        view: &mut View,
+        jobs: Key<'_>,
+        args: Args<'_>,
+        now: WallTime,
+    ) -> Result<Output> {
         let (&arg, rest) = args.split_first().unwrap_or((&&[][..], &[]));
         if *self == Self::Push {
-            return Stream::update(view, jobs, |it| add(it, &[PAYLOAD, arg])).map(Into::into);
+            return Stream::update(view, jobs, |it| add(it, &[PAYLOAD, arg], now)).map(Into::into);
         }
-        let (schedule, now) = (view.checked_key(arg)?, view.now());
+        let schedule = view.checked_key(arg)?;
         match *self {
             Self::Push => unreachable!("a push has no schedule"),
             Self::PushAfter(delay) => view.transaction(|view| {
@@ -136,7 +142,7 @@ impl QueueOperation {
                 let mut text = itoa::Buffer::new();
                 let fields = [PAYLOAD, payload, DUE, text.format(due_at.as_millis()).as_bytes()];
                 reset_if_unscheduled(view, jobs, schedule)?;
-                let id = Stream::update(view, jobs, |it| add(it, &fields))?;
+                let id = Stream::update(view, jobs, |it| add(it, &fields, now))?;
                 let member = Receipt::new(jobs, id, 0).member();
                 SortedSet::update(view, schedule, |set| set.insert(&member, score(due_at)))?;
                 Ok(id.into())

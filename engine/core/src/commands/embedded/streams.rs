@@ -4,6 +4,8 @@
 use std::ops::{Bound, Range, RangeInclusive};
 use std::time::Duration;
 
+use gridkv_cluster::WallTime;
+
 use super::{Args, End, EntryId, MALFORMED, Output, PendingEntry, StreamEntry};
 use super::{collect, count_changes, exactly, pairs};
 use crate::error::{Error, Result};
@@ -96,12 +98,16 @@ fn entries(
 }
 
 /// Appends an entry with the next ID.
-pub(super) fn add(stream: &mut Stream<'_, '_>, fields: Args<'_>) -> Result<EntryId> {
+pub(super) fn add(
+    stream: &mut Stream<'_, '_>,
+    fields: Args<'_>,
+    time: WallTime,
+) -> Result<EntryId> {
     if pairs(fields)?.is_empty() {
         return Err(Error::InvalidArgument("a stream entry needs a field"));
     }
     let next = stream.state()?.last_id.next().ok_or(Error::Overflow)?;
-    let id = next.max(StreamId::new(stream.now(), 0));
+    let id = next.max(StreamId::new(time.as_millis(), 0));
     stream.append(id, fields).map(|()| id.into())
 }
 
@@ -110,7 +116,12 @@ fn group(stream: &mut Stream<'_, '_>, name: &[u8]) -> Result<Group> {
 }
 
 impl StreamRead {
-    pub(super) fn run(&self, stream: &mut Stream<'_, '_>, args: Args<'_>) -> Result<Output> {
+    pub(super) fn run(
+        &self,
+        stream: &mut Stream<'_, '_>,
+        args: Args<'_>,
+        time: WallTime,
+    ) -> Result<Output> {
         Ok(match *self {
             Self::Count => stream.len().into(),
             Self::Range(from, ids, count) => {
@@ -120,7 +131,7 @@ impl StreamRead {
             Self::Pending(ids, count) => {
                 let group = group(stream, exactly::<1>(args)?[0])?;
                 let list = stream.list_pending(group.serial, inclusive(ids), count)?;
-                let (now, quota) = (stream.now(), stream.0.quota());
+                let (now, quota) = (time.as_millis(), stream.0.quota());
                 let describe = |add: &mut dyn FnMut(_, _) -> _| {
                     list.iter().try_for_each(|it| {
                         let consumer = stream.consumer_name(it.consumer)?.to_vec();
@@ -143,10 +154,15 @@ impl StreamWrite {
         matches!(self, Self::Add | Self::CreateGroup(_))
     }
 
-    pub(super) fn run(&self, stream: &mut Stream<'_, '_>, args: Args<'_>) -> Result<Output> {
+    pub(super) fn run(
+        &self,
+        stream: &mut Stream<'_, '_>,
+        args: Args<'_>,
+        time: WallTime,
+    ) -> Result<Output> {
         let trim = |stream: &mut Stream<'_, '_>, count: u64| stream.trim(0..count).map(|()| count);
         Ok(match *self {
-            Self::Add => add(stream, args)?.into(),
+            Self::Add => add(stream, args, time)?.into(),
             Self::Delete => count_changes(args, |id| stream.delete(decode_id(id)?))?.into(),
             Self::Trim(len) => trim(stream, stream.len().saturating_sub(len))?.into(),
             Self::TrimBefore(id) => {
@@ -166,7 +182,7 @@ impl StreamWrite {
                 count_changes(ids, |id| stream.acknowledge(group, decode_id(id)?))?.into()
             }
             Self::ClaimIdle(idle_time, count) => {
-                claim_idle(stream, exactly(args)?, idle_time, count)?.into()
+                claim_idle(stream, exactly(args)?, idle_time, count, time)?.into()
             }
         })
     }
@@ -196,8 +212,9 @@ fn claim_idle(
     [group_name, name]: [&[u8]; 2],
     idle_time: Duration,
     count: u64,
+    time: WallTime,
 ) -> Result<Vec<StreamEntry>> {
-    let (group, now) = (group(stream, group_name)?, stream.now());
+    let (group, now) = (group(stream, group_name)?, time.as_millis());
     let is_idle =
         |it: &&Pending| Duration::from_millis(now.saturating_sub(it.delivered_at)) >= idle_time;
     let (mut entries, mut quota, mut ids) = (Vec::new(), stream.0.quota(), StreamId::ALL);

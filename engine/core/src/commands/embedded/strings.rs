@@ -93,25 +93,25 @@ impl From<Expiry> for When {
     }
 }
 
-impl From<When> for Expiry {
-    fn from(when: When) -> Self {
-        match when {
-            When::Never => Self::Never,
-            When::Keep => Self::Keep,
-            When::After(millis) => Self::After(Duration::from_millis(millis)),
-            When::At(millis) => Self::At(WallTime::from_millis(millis)),
+impl When {
+    /// Returns the expiry for a call that was made at `time`.
+    fn as_of(self, time: WallTime) -> Expiry {
+        match self {
+            Self::Never => Expiry::Never,
+            Self::Keep => Expiry::Keep,
+            Self::After(millis) => Expiry::At(time + Duration::from_millis(millis)),
+            Self::At(millis) => Expiry::At(WallTime::from_millis(millis)),
         }
     }
 }
 
 impl StringRead {
-    pub(super) fn run(&self, view: &mut View, key: Key<'_>) -> Result<Output> {
-        let now = view.now();
+    pub(super) fn run(&self, view: &mut View, key: Key<'_>, time: WallTime) -> Result<Output> {
         Ok(match self {
             Self::Get => view.read(key)?.map(|it| it.value.to_vec()).into(),
             Self::GetVersioned => view.read(key)?.map(Versioned::from).into(),
             Self::Exists => view.touch(key)?.into(),
-            Self::TimeToLive => view.peek(key)?.map(|it| time_to_live(&it, || now)).into(),
+            Self::TimeToLive => view.peek(key)?.map(|it| time_to_live(&it, || time)).into(),
         })
     }
 
@@ -155,7 +155,13 @@ impl StringWrite {
     }
 
     #[inline]
-    pub(super) fn run(&self, view: &mut View, key: Key<'_>, args: Args<'_>) -> Result<Output> {
+    pub(super) fn run(
+        &self,
+        view: &mut View,
+        key: Key<'_>,
+        args: Args<'_>,
+        time: WallTime,
+    ) -> Result<Output> {
         Ok(match *self {
             Self::Set => view.write(key, exactly::<1>(args)?[0], None).map(drop)?.into(),
             Self::SetWith(test, when, durability) => {
@@ -167,7 +173,7 @@ impl StringWrite {
                     Test::Equals => Condition::Equals(expected.to_vec()),
                     Test::Version(version) => Condition::Version(version.into()),
                 };
-                let options = SetOptions { expiry: when.into(), condition, durability };
+                let options = SetOptions { expiry: when.as_of(time), condition, durability };
                 Output::Written(match view.set_with(key.bytes, value, &options)? {
                     SetOutcome::Written(version) => Some(version.into()),
                     SetOutcome::ConditionFailed => None,
@@ -181,11 +187,11 @@ impl StringWrite {
             Self::GetAndExpire(when) => {
                 let value = view.read(key)?.map(|it| it.value.to_vec());
                 if value.is_some() {
-                    view.expire(key.bytes, when.into())?;
+                    view.expire(key.bytes, when.as_of(time))?;
                 }
                 value.into()
             }
-            Self::Expire(when) => view.expire(key.bytes, when.into())?.into(),
+            Self::Expire(when) => view.expire(key.bytes, when.as_of(time))?.into(),
             Self::Append => (view.append_value(key, exactly::<1>(args)?[0])? as u64).into(),
             Self::Increment(delta) => view.increment_value(key, delta)?.into(),
         })

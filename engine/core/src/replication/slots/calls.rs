@@ -7,12 +7,16 @@
 //!
 //! The call runs inline to name its first records, and again when it has them. If it then needs
 //! further ones, it runs as a task that waits for each, so its cost stays linear.
+//!
+//! An [interactive](crate::commands::embedded::transaction::interactive) job passes results to its caller
+//! before it ends. It therefore reads only while the slot is reserved for it, and validates its reads
+//! whenever the reservation has lapsed.
 
 use gridkv_cluster::leader::slots::Current;
 use gridkv_cluster::leader::{Command, CommandOutcome, CommandPacker, CommandResult, Records};
 use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::{Instant, Mutation, Version};
+use gridkv_cluster::{Instant, Mutation, Timestamp, Version};
 use gridkv_storage::Record;
 use smallvec::SmallVec;
 
@@ -20,7 +24,7 @@ use super::SlotRequest;
 use crate::account::working_memory::Grant;
 use crate::commands::table::lookup;
 use crate::error::{Error, Result};
-use crate::exec::attempt::Work;
+use crate::exec::attempt::{Attempt, Work};
 use crate::exec::equivalent;
 use crate::exec::events::attach_deletion;
 use crate::exec::job::Access;
@@ -40,6 +44,12 @@ const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };
 /// its reservation needs more.
 const PATIENT_TASK_COUNT: u8 = 2;
 
+/// A caller usually makes its next call within this many round trips, so they follow each other at once.
+const EAGER_RENEWAL_COUNT: u32 = 4;
+
+/// No record has this version, so a read of it is a conflict, after which the leader reserves the slot.
+const IMPOSSIBLE_VERSION: Version = Version { timestamp: Timestamp(1), ..Version::MAX };
+
 /// A call that runs as a task, and fetches its records from the leader.
 pub(in crate::replication) struct RemoteTask {
     task: Task<PartOutcome>,
@@ -47,9 +57,23 @@ pub(in crate::replication) struct RemoteTask {
     reads: Vec<u8>,
     /// True if it waits for no record.
     is_paused: bool,
+    /// The number of consecutive steps in which it has only waited for its caller.
+    idle_count: u32,
+    /// Its next command, while its reads are validated.
+    postponed: Option<Vec<u8>>,
 }
 
 impl RemoteTask {
+    pub(super) const fn is_idle(&self) -> bool {
+        self.idle_count > EAGER_RENEWAL_COUNT
+    }
+
+    /// Returns true if `records` start with the versions that it has read.
+    fn has_read(&self, records: Records<'_>) -> bool {
+        let mut current = records.iter().map(|it| it.version);
+        Records::new(&self.reads).iter().all(|read| current.next() == Some(read.version))
+    }
+
     fn supply(&mut self, view: &View, records: Records<'_>) {
         for record in records.iter() {
             Mutation::new(record.key, None, record.version).pack(&mut self.reads);
@@ -72,6 +96,7 @@ impl SlotRequest {
                 );
                 return true;
             }
+            ReplicatedRequest::Job(_) if self.is_interactive() => self.request_reservation(),
             ReplicatedRequest::Job(job) => {
                 let args = job.command().unwrap_or_default();
                 let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
@@ -118,6 +143,10 @@ impl SlotRequest {
             CommandOutcome::Failed(text) => (PartOutcome::Failed, text),
             CommandOutcome::Current { is_reserved, records } if is_conditional => {
                 *is_slot_reserved |= is_reserved;
+                let is_validating = self.remote.as_ref().is_none_or(|it| it.postponed.is_some());
+                if self.is_interactive() && (is_validating || !is_reserved) {
+                    return self.regain_slot(shards, is_reserved, records);
+                }
                 if self.remote.is_none() {
                     return self.run_on_copies(shards, records).then(|| self.take_outcome(version));
                 }
@@ -155,6 +184,58 @@ impl SlotRequest {
                 Some(if is_decoded { Ok(version) } else { Err(INVALID_RESULT) })
             }
         }
+    }
+
+    fn is_interactive(&self) -> bool {
+        let ReplicatedRequest::Job(job) = &self.request else { return false };
+        job.plan().is_some_and(|it| it.is_interactive)
+    }
+
+    /// Packs a command that reserves the slot, and returns the records that the task has read.
+    fn request_reservation(&mut self) {
+        let mut reads = Vec::new();
+        if let Some(remote) = &mut self.remote {
+            remote.postponed.get_or_insert_with(|| self.conditional.clone());
+            reads.clone_from(&remote.reads);
+        }
+        Mutation::new(self.request.key(), None, IMPOSSIBLE_VERSION).pack(&mut reads);
+        let (reads, writes) = (List::new(&reads), List::EMPTY);
+        pack_all(
+            &mut self.conditional,
+            [Command::Conditional { is_read_only: false, reads, writes }],
+        );
+    }
+
+    /// Handles a reply to an interactive job that has not had the slot since its previous command. The task
+    /// continues if its reads are still current, and otherwise starts over.
+    ///
+    /// A new task gets no record of this reply, because earlier requests of this core may still run. The
+    /// next reply keeps the reservation only if the job is first.
+    fn regain_slot(
+        &mut self,
+        shards: &mut Shards,
+        is_reserved: bool,
+        records: Records<'_>,
+    ) -> Option<Result<Version>> {
+        if !is_reserved {
+            self.request_reservation();
+            return None;
+        }
+        if let Some(remote) = self.remote.as_mut().filter(|it| it.has_read(records)) {
+            self.conditional = remote.postponed.take().expect("its reads were being validated");
+            return None;
+        }
+        // The task of this core, as a follower or as an earlier leader, has the work of the job.
+        self.remote = None;
+        self.attempt = Attempt::default();
+        self.local_result = None;
+        let view = shards.by_token(self.request.token());
+        self.start_task(view);
+        if self.remote.is_none() {
+            return Some(self.take_outcome(Version::ZERO));
+        }
+        self.step_task(view, List::EMPTY);
+        None
     }
 
     fn take_outcome(&mut self, version: Version) -> Result<Version> {
@@ -213,8 +294,9 @@ impl SlotRequest {
         let Some(work) = job.detach() else { return false };
         match Task::new(view, isolation, |view| work(view, &mut Vec::new())) {
             Ok(task) => {
+                let (reads, is_paused, idle_count, postponed) = Default::default();
                 self.remote =
-                    Some(Box::new(RemoteTask { task, reads: Vec::new(), is_paused: false }));
+                    Some(Box::new(RemoteTask { task, reads, is_paused, idle_count, postponed }));
             }
             Err(error) => self.local_result = Some(Err(Box::new(error))),
         }
@@ -233,7 +315,10 @@ impl SlotRequest {
             // It waits for another node, whose tasks may be waiting for the memory of this one.
             let mut grant = Grant::default();
             grant.exempt();
-            match remote.task.step(view, &mut grant) {
+            let step = remote.task.step(view, &mut grant);
+            let is_idle = matches!(step, Step::Starved) && !remote.task.has_served_caller();
+            remote.idle_count = if is_idle { remote.idle_count.saturating_add(1) } else { 0 };
+            match step {
                 Step::Done(output) => {
                     let made = output.iter().flat_map(|it| &it.writes);
                     pack_all(&mut writes, made.map(|it| it.mutation(Version::MAX)));

@@ -90,6 +90,10 @@ impl Request for SlotRequest {
         &self.conditional
     }
 
+    fn is_idle(&self) -> bool {
+        self.remote.as_ref().is_some_and(|it| it.is_idle())
+    }
+
     fn start_reply(&mut self, bytes: Vec<u8>) {
         self.reply_start = bytes;
     }

@@ -3,6 +3,7 @@
 mod pages;
 mod patience;
 mod progress;
+mod transactions;
 
 use std::pin::Pin;
 use std::rc::Rc;

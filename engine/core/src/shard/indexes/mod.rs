@@ -1,54 +1,40 @@
-//! State that a shard derives from its records: the sorted set of keys, and notifications for the
+//! State that a shard derives from its records: the names of expiring keys, and notifications for the
 //! removal listener and for client-side caches.
 //!
 //! Every change of a record passes through `Indexes::on_event` before its effect is visible.
 //!
 //! # Invariants
 //!
-//! - The key sets contain all keys that they cover, and possibly some that no longer exist, because
-//!   a flush reports no keys. Their users check with the store, and an incremental sweep removes
-//!   the stale keys.
+//! - The names cover all expiring keys, and possibly some that no longer exist, because a flush reports
+//!   no keys. An incremental sweep removes the stale names.
 
 pub mod large_keys;
 
 use std::cell::{RefCell, RefMut};
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Token, WallTime};
-use gridkv_storage::{
-    KeyOrder, KeyRange, Lookup, ReadError, RemovalCause, Reporting, Stats, Step, StoreEvent,
-};
+use gridkv_storage::{Lookup, ReadError, RemovalCause, Reporting, Stats, Step, StoreEvent};
 
 use super::{Shard, Store};
 use crate::pubsub::changed::ChangedKeys;
 
-/// The number of keys per set that one step of the sweep checks.
+/// The number of names that one step of the sweep checks.
 const SWEEP_BATCH: usize = 128;
 
-/// Receives the keys that have expired or were evicted.
+/// Receives the keys that have expired or were evicted. It is called from within the store, so it must
+/// not panic.
 pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
-
-/// Selects the indexes that a shard maintains.
-#[derive(Default)]
-pub struct IndexOptions {
-    /// True to keep the keys sorted, for a store that does not.
-    pub is_ordered: bool,
-    /// Called from within the store, so it must not panic.
-    pub listener: Option<RemovalListener>,
-}
 
 #[derive(Default)]
 pub(crate) struct Indexes {
-    pub(crate) sorted_keys: Option<BTreeSet<Box<[u8]>>>,
     /// The keys with an expiry, to name the removals of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
     pub(crate) listener: Option<RemovalListener>,
     pub(crate) changed_keys: Option<Rc<ChangedKeys>>,
-    /// The positions at which the sweeps resume.
-    sweep_key: Vec<u8>,
+    /// The position at which the sweep resumes.
     sweep_token: Option<Token>,
 }
 
@@ -56,11 +42,10 @@ impl Indexes {
     pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
         self.changed_keys.iter().for_each(|changed| changed.on_event(&event));
         match event {
-            StoreEvent::Applied(token, mutation) => match mutation.value {
-                _ if is_hidden(mutation.key) => {}
-                Some(_) => self.insert(token, mutation.key, mutation.expires_at),
-                None => self.remove(token, mutation.key),
-            },
+            StoreEvent::Applied(_, mutation) if is_hidden(mutation.key) => {}
+            StoreEvent::Applied(token, mutation) => {
+                self.insert(token, mutation.key, mutation.value.and(mutation.expires_at));
+            }
             StoreEvent::Removed { token, key, expires_at, payload_bytes, cause } => {
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
@@ -70,7 +55,6 @@ impl Indexes {
                         StoreEvent::Removed { token, key, expires_at, payload_bytes, cause };
                     changed.on_event(&event);
                 }
-                self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
             }
             StoreEvent::Cleared => {}
@@ -78,14 +62,11 @@ impl Indexes {
     }
 
     pub(crate) const fn tracks_keys(&self) -> bool {
-        self.sorted_keys.is_some() || self.expiring.is_some()
+        self.expiring.is_some()
     }
 
     #[inline]
     pub(crate) fn insert(&mut self, token: Token, key: &[u8], expires_at: Option<WallTime>) {
-        if let Some(sorted) = self.sorted_keys.as_mut().filter(|sorted| !sorted.contains(key)) {
-            sorted.insert(key.into());
-        }
         match (&mut self.expiring, expires_at) {
             (Some(keys), Some(_)) => drop(keys.insert(token, key.into())),
             (Some(keys), None) => drop(keys.remove(&token)),
@@ -93,50 +74,9 @@ impl Indexes {
         }
     }
 
-    fn remove(&mut self, token: Token, key: &[u8]) {
-        if let Some(sorted) = &mut self.sorted_keys {
-            sorted.remove(key);
-        }
-        if let Some(keys) = &mut self.expiring {
-            keys.remove(&token);
-        }
-    }
-
-    /// Visits up to `budget` keys of a range in order, and removes those for which `should_keep`
-    /// returns false. Returns the next key.
-    pub(crate) fn scan(
-        &mut self,
-        range: &KeyRange,
-        order: KeyOrder,
-        budget: usize,
-        mut should_keep: impl FnMut(&[u8]) -> bool,
-    ) -> Option<Vec<u8>> {
-        let sorted = self.sorted_keys.as_mut()?;
-        let end = range
-            .end
-            .as_deref()
-            .map_or(Bound::Unbounded, |it| Bound::Excluded(it.max(&range.first)));
-        let mut keys =
-            order.arrange(sorted.range::<[u8], _>((Bound::Included(&range.first[..]), end)));
-        let stale: Vec<_> =
-            keys.by_ref().take(budget.max(1)).filter(|key| !should_keep(key)).cloned().collect();
-        let next = keys.next().map(|key| key.to_vec());
-        drop(keys);
-        for key in stale {
-            sorted.remove(&key);
-        }
-        next
-    }
-
-    /// Removes some keys that are no longer in the store, while more than a ninth of a set is
-    /// stale.
+    /// Removes some keys that are no longer in the store, while more than a ninth are stale.
     pub(crate) fn sweep(&mut self, stats: &Stats, is_stored: impl Fn(&[u8]) -> bool) {
         let is_stale = |len: usize, count: u64| len as u64 > count + count / 8;
-        if self.sorted_keys.as_ref().is_some_and(|sorted| is_stale(sorted.len(), stats.key_count)) {
-            let rest = KeyRange { first: std::mem::take(&mut self.sweep_key), end: None };
-            self.sweep_key =
-                self.scan(&rest, KeyOrder::Ascending, SWEEP_BATCH, &is_stored).unwrap_or_default();
-        }
         if let Some(keys) = &mut self.expiring
             && is_stale(keys.len(), stats.expiring_key_count)
         {
@@ -164,31 +104,30 @@ impl Shard {
 
     /// Starts maintaining indexes. [`Shard::load_keys`] must be called next. If the store reports no
     /// events, the listener is never called.
-    pub fn open_indexes(&mut self, options: IndexOptions) -> Reporting {
-        if !options.is_ordered && options.listener.is_none() {
+    pub fn open_indexes(&mut self, listener: Option<RemovalListener>) -> Reporting {
+        if listener.is_none() {
             // Only client-side caches need the events, so reads can skip the indexes.
             let changed = Rc::clone(&self.changed_keys);
             return self.observe(move |event| changed.on_event(&event));
         }
-        self.attach_indexes(options)
+        self.attach_indexes(listener)
     }
 
     /// Makes sure that changes wake those who wait for keys, even if no indexes were opened.
     pub fn report_changes(&mut self) {
         if self.indexes.is_none() {
-            self.open_indexes(IndexOptions::default());
+            self.open_indexes(None);
         }
     }
 
-    fn attach_indexes(&mut self, options: IndexOptions) -> Reporting {
+    fn attach_indexes(&mut self, listener: Option<RemovalListener>) -> Reporting {
         let shared = Rc::new(RefCell::new(Indexes::default()));
         let observed = Rc::clone(&shared);
         let reporting = self.observe(move |event| observed.borrow_mut().on_event(event));
         let mut indexes = self.indexes.insert(shared).borrow_mut();
-        indexes.sorted_keys = options.is_ordered.then(Default::default);
         indexes.expiring =
-            (options.listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
-        indexes.listener = options.listener;
+            (listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
+        indexes.listener = listener;
         indexes.changed_keys = Some(Rc::clone(&self.changed_keys));
         reporting
     }
@@ -200,7 +139,7 @@ impl Shard {
             return false;
         }
         if self.indexes.is_none() {
-            self.attach_indexes(IndexOptions::default());
+            self.attach_indexes(None);
         }
         let count = self.replica.store().stats().expiring_key_count;
         self.indexes()
@@ -247,25 +186,6 @@ impl Shard {
         self.indexes.as_ref().map(|indexes| indexes.borrow_mut())
     }
 
-    /// Runs a step of [`Store::scan_range`] on the ordered index. Returns `None` if there is no such
-    /// index.
-    pub(super) fn scan_index(
-        &self,
-        range: &KeyRange,
-        order: KeyOrder,
-        budget: usize,
-        visit: &mut dyn FnMut(&[u8]),
-    ) -> Option<Option<Vec<u8>>> {
-        let mut indexes = self.indexes().filter(|indexes| indexes.sorted_keys.is_some())?;
-        Some(indexes.scan(range, order, budget, |key| {
-            let is_live = self.is_live_at(key, self.now);
-            if is_live {
-                visit(key);
-            }
-            is_live || self.is_stored(key)
-        }))
-    }
-
     pub(super) fn sweep_indexes(&self) {
         if let Some(mut indexes) = self.indexes().filter(|indexes| indexes.tracks_keys()) {
             indexes.sweep(&self.replica.store().stats(), |key| self.is_stored(key));
@@ -274,11 +194,7 @@ impl Shard {
 
     /// Returns true if the store has a value for `key`, even an expired one.
     fn is_stored(&self, key: &[u8]) -> bool {
-        self.is_live_at(key, WallTime::EPOCH)
-    }
-
-    fn is_live_at(&self, key: &[u8], time: WallTime) -> bool {
-        self.replica.store().peek(self.token_key.token(key), key, time) != Lookup::Absent
+        self.replica.store().peek(self.token_key.token(key), key, WallTime::EPOCH) != Lookup::Absent
     }
 }
 
@@ -291,23 +207,20 @@ impl Store {
         })
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn sweep_frees_flushed_keys_in_steps() {
-        let mut indexes = Indexes {
-            sorted_keys: Some(BTreeSet::new()),
-            expiring: Some(BTreeMap::new()),
-            ..Indexes::default()
-        };
+        let mut indexes = Indexes { expiring: Some(BTreeMap::new()), ..Indexes::default() };
         (0..1_000).for_each(|it| indexes.insert(Token(it), &it.to_be_bytes(), Some(WallTime::MAX)));
         let mut sweep = || {
             indexes.sweep(&Stats::default(), |key| key[6] == 1);
-            [indexes.sorted_keys.as_ref().unwrap().len(), indexes.expiring.as_ref().unwrap().len()]
+            indexes.expiring.as_ref().unwrap().len()
         };
-        assert_eq!(sweep(), [872, 871]);
-        assert_eq!((0..8).map(|_| sweep()).min(), Some([256; 2]));
+        assert_eq!(sweep(), 871);
+        assert_eq!((0..8).map(|_| sweep()).min(), Some(256));
     }
 }

@@ -35,7 +35,7 @@ use self::suspension::{Copies, STEP_WORK, TimeSlice};
 use self::write_set::WriteSet;
 use super::{Key, Role, Shard, ShardOptions, Store};
 use crate::account::WorkBudget;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, try_map_all};
 use crate::pubsub::changed::ChangedKeys;
 use crate::wait::Completed;
 
@@ -305,6 +305,24 @@ impl View {
         (!self.store().must_retry()).then_some(Completed { result, hold })
     }
 
+    /// Requests the records of `keys` from disk together. Fails with [`Error::Busy`] until all are in
+    /// memory, and with [`Error::WrongShard`] for a key of another shard.
+    pub fn load<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Result<()> {
+        let load = |key| {
+            let key = self.checked_key(key)?;
+            if self.store().shard.is_on_disk(key) { self.peek(key).map(drop) } else { Ok(()) }
+        };
+        try_map_all(keys, load).map(drop)
+    }
+
+    /// Fails like [`Self::load`], but requests nothing.
+    #[inline]
+    pub fn check_in_memory(&mut self, key: &[u8]) -> Result<()> {
+        let key = self.checked_key(key)?;
+        let shard = &self.store().shard;
+        if shard.has_log && shard.is_on_disk(key) { Err(Error::Busy) } else { Ok(()) }
+    }
+
     /// See [`Store::with_blocking_reads`].
     pub fn with_blocking_reads<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         self.store().begin_blocking_reads();
@@ -375,13 +393,6 @@ impl View {
         let result = work(self);
         self.key_scope = KeyScope::Shard;
         result
-    }
-
-    /// Returns true within [`Self::with_hash_tag`] and [`Self::with_any_key`]. [`Error::Busy`] and
-    /// [`Error::Closed`] then mean that the result of the work will be discarded.
-    #[inline]
-    pub const fn is_repeatable(&self) -> bool {
-        !matches!(self.key_scope, KeyScope::Shard)
     }
 
     #[inline]

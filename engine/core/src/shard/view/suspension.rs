@@ -189,8 +189,7 @@ impl View {
     pub(crate) fn charge_work(&mut self, work: usize) -> Result<()> {
         if let Some(task) = self.task() {
             task.reads.link.work.set(work);
-            coroutine::pause();
-            return if task.reads.link.is_cancelled.get() { Err(Error::Closed) } else { Ok(()) };
+            return task.reads.link.pause();
         }
         let left = self.slice.work_left;
         self.slice.work_left = left.saturating_sub(work);
@@ -223,6 +222,30 @@ impl View {
     /// Returns the state that the running task shares with its driver, or `None` inline.
     pub(crate) fn task_link(&self) -> Option<&Rc<Link>> {
         self.task().map(|it| &it.reads.link)
+    }
+
+    /// Returns a token of the core of the running task, or `None` inline.
+    pub(crate) fn task_home(&self) -> Option<Token> {
+        self.task().map(|it| it.home)
+    }
+
+    /// Pauses the running task until its caller has woken the core, or for a few milliseconds.
+    pub(crate) fn wait_for_caller(&self) -> Result<()> {
+        let link = self.task_link().expect("only a task waits for its caller");
+        link.awaits_caller.set(true);
+        link.pause()
+    }
+
+    /// Returns once all records that the running task has read are known to be from one point in time.
+    /// Otherwise the task is cancelled and starts over. Locks and reservations need no such check.
+    pub(crate) fn validate_reads(&self) -> Result<()> {
+        let task = self.task().expect("only a task reads copies");
+        task.reads.link.has_served_caller.set(true);
+        if !matches!(task.isolation, Isolation::Leader(_)) {
+            return Ok(());
+        }
+        task.reads.link.exchange.borrow_mut().awaits_validation = true;
+        task.reads.link.pause()
     }
 
     /// Returns the slot for whose leader the running request executes, if any.

@@ -198,6 +198,8 @@ pub(crate) struct Exchange {
     pub(crate) bad_page: Option<PageKey>,
     /// True if the task must start over, because a key has changed between two reads.
     pub(crate) is_stale: bool,
+    /// True until a leader has checked that all reads so far are current.
+    pub(crate) awaits_validation: bool,
 }
 
 /// The state that a task shares with its driver.
@@ -210,11 +212,21 @@ pub(crate) struct Link {
     pub(crate) cpu_time: Cell<Duration>,
     /// The memory of the copies of keys, without their values.
     pub(crate) key_bytes: Cell<usize>,
+    /// True if its last pause was to wait for its caller.
+    pub(crate) awaits_caller: Cell<bool>,
+    /// Set when it is about to pass a result to its caller.
+    pub(crate) has_served_caller: Cell<bool>,
     /// True if the result is no longer wanted. All further reads fail.
     pub(crate) is_cancelled: Cell<bool>,
 }
 
 impl Link {
+    /// Pauses the task. Fails if it has been cancelled meanwhile.
+    pub(super) fn pause(&self) -> Result<()> {
+        coroutine::pause();
+        if self.is_cancelled.get() { Err(Error::Closed) } else { Ok(()) }
+    }
+
     /// Pauses the task until its driver has run `work`.
     pub(super) fn query<T: Send + 'static>(
         &self,

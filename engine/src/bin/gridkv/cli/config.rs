@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
-use gridkv::{Config, OPTIONS};
+use gridkv::config::{Config, OPTIONS};
 
 use super::{print_line, switch};
 

@@ -6,8 +6,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
+use gridkv::Engine;
+use gridkv::config::{Config, RuntimeKind};
 use gridkv::storage::disk::{ProbeResult, probe};
-use gridkv::{Config, Engine, RuntimeKind};
 use rustix::fs::{major, minor};
 use rustix::process::{Resource, getrlimit};
 

@@ -63,7 +63,10 @@ mod tests {
     fn equivalents_are_options() {
         let names = EQUIVALENTS.iter().filter_map(|(_, equivalent)| equivalent.split(' ').next());
         for flag in names.filter_map(|name| name.strip_prefix("--")) {
-            assert!(gridkv::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag), "{flag}");
+            assert!(
+                gridkv::config::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag),
+                "{flag}"
+            );
         }
     }
 }

@@ -281,8 +281,9 @@ pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
     if call.client.database == Database::ZERO && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
         census::recent(handle).await?;
-        let shared =
-            |it: &mut crate::Shard| it.view().store().shard.has_databases().then(|| it.range());
+        let shared = |it: &mut crate::cores::Shard| {
+            it.view().store().shard.has_databases().then(|| it.range())
+        };
         let before = handle.run_on_all(shared).await?;
         handle.transact(call.core, Core::flush_unshared).await?;
         let after = handle.run_on_all(shared).await?;

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use bytesize::ByteSize;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
-use gridkv::Config;
 use gridkv::backup::restore::{
     Plan, RestoreOptions, Restored, Selection, restore_all, restore_member,
 };
+use gridkv::config::Config;
 use gridkv_cluster::topology::Member;
 use gridkv_storage::directory::RESTORED_USERS;
 
@@ -51,7 +51,9 @@ pub(super) fn selection_flags() -> [Arg; 3] {
 }
 
 /// Parses `--at`.
-pub(super) fn store_target(matches: &ArgMatches) -> Result<Option<gridkv::SnapshotTarget>, String> {
+pub(super) fn store_target(
+    matches: &ArgMatches,
+) -> Result<Option<gridkv::config::SnapshotTarget>, String> {
     let target = optional(matches, "at").map(|text| text.trim().parse());
     target.transpose().map_err(|reason| format!("--at: {reason}"))
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::rdb::{
     EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Entries, Entry, Format, Value, Writer,

@@ -131,7 +131,7 @@ fn replay(
         range: ShardRange::new(0, 1),
         token_key: token_key.clone(),
         disk: None,
-        memory_bytes_max: Some(gridkv::Config::machine_memory() / 2),
+        memory_bytes_max: Some(gridkv::config::Config::machine_memory() / 2),
         eviction: Eviction::Refuse,
         tombstones: Tombstones::Drop,
         seed: 0,

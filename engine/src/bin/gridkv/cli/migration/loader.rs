@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use gridkv::{KEY_BYTES_MAX, WallTime};
+use gridkv::value::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};

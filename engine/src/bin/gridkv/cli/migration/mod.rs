@@ -27,7 +27,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_core::commands::aof::follow::Mapping;
 use gridkv_net::tls::ClientFiles;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -127,7 +127,7 @@ fn now() -> WallTime {
 
 /// Returns the memory that one value may take in this process, in bytes.
 fn value_memory_bytes() -> usize {
-    (gridkv::Config::machine_memory() / 4).try_into().unwrap_or(usize::MAX)
+    (gridkv::config::Config::machine_memory() / 4).try_into().unwrap_or(usize::MAX)
 }
 
 fn file_error(path: &Path, error: impl std::fmt::Display) -> String {

@@ -13,8 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Arg, ArgAction, ArgMatches};
+use gridkv::Engine;
 use gridkv::backup::restore::{KeyFilter, RestoreOptions, Selection, random_bytes, restore_keys};
-use gridkv::{Config, Engine};
+use gridkv::config::Config;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};

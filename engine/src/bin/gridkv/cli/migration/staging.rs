@@ -10,7 +10,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
 use gridkv_core::resp;

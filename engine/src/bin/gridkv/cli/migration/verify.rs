@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv::WallTime;
+use gridkv::value::WallTime;
 use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
 use gridkv_core::commands::rdb::{self, Difference, Libraries};

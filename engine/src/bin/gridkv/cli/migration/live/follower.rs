@@ -9,8 +9,8 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv::WallTime;
 use gridkv::migration::Source;
+use gridkv::value::WallTime;
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Step, Write, plan};
 use gridkv_core::commands::rdb::Entry;

@@ -1,9 +1,12 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
+pub mod transactions;
+
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use gridkv::{End, EntryId, Error, Handle};
+use gridkv::collections::EntryId;
+use gridkv::{End, Error, Handle};
 use gridkv_core::resp::Value;
 
 use crate::client::{Client, encode_line, error_text, numbered_keys, scan_with, text, variadic};
@@ -211,15 +214,15 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
     let long = "v".repeat(5_000);
     assert_eq!((list.push(End::Back, &*long).await?, list.push(End::Front, "a").await?), (1, 2));
     assert_eq!(other.list("list").range(1..9).await?, [bytes(&long)]);
-    assert_eq!((list.pop(End::Front).await?, list.count().await?), (Some(bytes("a")), 1));
+    assert_eq!((list.pop(End::Front).await?, list.len().await?), (Some(bytes("a")), 1));
     assert_eq!(one.unordered_set("list").insert("a").await, Err(Error::WrongType));
     assert_eq!(receiver.recv().await?, bytes(&long));
     assert_eq!(zip(receiver.recv(), list.push(End::Back, "b")).await, (Ok(bytes("b")), Ok(1)));
 
-    let set = one.keyspace("space")?.unordered_set("set");
+    let set = one.database(1)?.unordered_set("set");
     assert!(set.insert("a").await? && !set.insert("a").await? && set.contains("a").await?);
     assert_eq!(set.scan(0, u64::MAX).await?, (vec![bytes("a")], 0));
-    assert!(other.unordered_set("set").count().await? == 0 && set.remove("a").await?);
+    assert!(other.unordered_set("set").len().await? == 0 && set.remove("a").await?);
 
     let sorted = one.sorted_set("sorted");
     assert!(sorted.insert("a", 0.1).await? && sorted.insert("b", f64::INFINITY).await?);
@@ -237,7 +240,7 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
     let (entries, second) = zip(reader.wait(first, 9), stream.add([("g", "2")])).await;
     let entry = entries?.remove(0);
     assert_eq!((entry.id, &entry.fields[..]), (second?, &[(bytes("g"), bytes("2"))][..]));
-    assert_eq!((stream.trim(1).await?, stream.count().await?), (1, 1));
+    assert_eq!((stream.trim(1).await?, stream.len().await?), (1, 1));
     assert_eq!(reader.read(EntryId::default(), 9).await?, [entry]);
     one.delete("stream").await.map(drop)
 }
@@ -266,10 +269,9 @@ pub async fn check_queue(producer: &Handle, worker: &Handle) -> Result<(), Error
         queue.push_after(HOUR, "late").await?;
     }
     let push = |fails| {
-        producer.transaction("q", move |shard| {
-            shard
-                .queue("q")
-                .push_after(Duration::from_millis(20), if fails { "never" } else { "b" })?;
+        producer.transaction(move |tx| async move {
+            let payload = if fails { "never" } else { "b" };
+            tx.queue("q").push_after(Duration::from_millis(20), payload).await?;
             if fails { Err(Error::Overflow) } else { Ok(()) }
         })
     };
@@ -277,7 +279,7 @@ pub async fn check_queue(producer: &Handle, worker: &Handle) -> Result<(), Error
     let job = jobs.claim().await?;
     let (receipt, counts) = (job.receipt(), queue.counts().await?);
     assert_eq!((job.payload(), counts.total, counts.scheduled), (&b"b"[..], 71, 71));
-    assert!(worker.transaction("q", move |shard| shard.queue("q").ack(receipt)).await?);
+    assert!(worker.transaction(async |tx| tx.queue("q").ack(receipt).await).await?);
     drop(job);
     assert!(jobs.try_claim().await?.is_none());
     Ok(())

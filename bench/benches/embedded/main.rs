@@ -1,12 +1,14 @@
 //! Measures the embedded API, each result next to its point of comparison.
 //!
 //! ```text
-//! cargo bench -p gridkv-benches --bench embedded -- DIR [reads|calls|hits|idle|queue]...
+//! cargo bench -p gridkv-benches --bench embedded -- DIR [reads|calls|hits|idle|queue|transfers|range|acks]...
 //! ```
 //!
 //! `DIR` must be on a disk. CPU times are those of the whole process, so they include the core.
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+
+mod transactions;
 
 use std::hint::black_box;
 use std::path::Path;
@@ -15,7 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use gridkv::{Engine, Eviction};
+use gridkv::Engine;
+use gridkv::config::Eviction;
 use redb::{ReadableTable, TableDefinition};
 use tokio::task::JoinSet;
 
@@ -98,7 +101,7 @@ fn reads(directory: &Path) -> Result {
             (keys(key_count), zipfian(key_count, 1 << 20), tempfile::tempdir_in(directory)?);
         let engine = Engine::builder().data(data.path()).open()?;
         let (reader, writer) = (engine.handle(), engine.handle().blocking());
-        let write = |key: usize| Ok(writer.enqueue_set(&keys[key], VALUE).map(drop)?);
+        let write = |key: usize| Ok(writer.enqueued().set(&keys[key], VALUE).map(drop)?);
         (0..key_count).try_for_each(write)?;
         writer.sync()?;
         let read = |key: usize| {
@@ -128,8 +131,9 @@ fn calls(directory: &Path) -> Result {
         let (keys, data) = (keys(100_000), tempfile::tempdir_in(directory)?);
         let engine = Engine::builder().storage(storage).data(data.path()).open()?;
         let store = engine.handle().blocking();
-        let enqueue =
-            |it: usize| Ok(store.enqueue_set(&keys[it * 7_919 % keys.len()], VALUE).map(drop)?);
+        let enqueue = |it: usize| {
+            Ok(store.enqueued().set(&keys[it * 7_919 % keys.len()], VALUE).map(drop)?)
+        };
         cpu_per_call(keys.len(), enqueue)?;
         let enqueue = cpu_per_call(1_000_000, enqueue)?;
         store.sync()?;
@@ -149,7 +153,7 @@ fn calls(directory: &Path) -> Result {
         let field = time(&|it, name| Ok(black_box(hashes[it].get(name)?).is_some()))?;
         let score = time(&|it, name| Ok(sorted[it].score(name)?.is_some()))?;
         println!(
-            "{storage}, ns of CPU: enqueue_set {enqueue:.0}, set {set:.0}, get {get:.0}, hash.get {field:.0}, score {score:.0}"
+            "{storage}, ns of CPU: enqueued set {enqueue:.0}, set {set:.0}, get {get:.0}, hash.get {field:.0}, score {score:.0}"
         );
     }
     Ok(())
@@ -269,7 +273,8 @@ fn main() -> Result {
     };
     let (directory, runtime) =
         (Path::new(directory), tokio::runtime::Builder::new_current_thread().build()?);
-    let all = ["reads", "calls", "hits", "idle", "queue"].map(String::from);
+    let all =
+        ["reads", "calls", "hits", "idle", "queue", "transfers", "range", "acks"].map(String::from);
     for name in if names.is_empty() { &all } else { names } {
         match &name[..] {
             "reads" => reads(directory),
@@ -277,6 +282,9 @@ fn main() -> Result {
             "hits" => hits(directory),
             "idle" => runtime.block_on(idle(directory)),
             "queue" => runtime.block_on(queue(directory)),
+            "transfers" => runtime.block_on(transactions::transfers(directory)),
+            "range" => transactions::range(directory),
+            "acks" => runtime.block_on(transactions::acks(directory)),
             other => Err(format!("unknown measurement: {other}").into()),
         }?;
     }

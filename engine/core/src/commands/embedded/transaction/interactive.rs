@@ -1,0 +1,187 @@
+//! A job that stays open between the calls of a transaction, so that no other request can change what it
+//! has read.
+//!
+//! It is a [task](crate::exec::task) like any other: it holds the locks of its keys, or is first in the
+//! queue of its slot. It replays the log, and then waits for further calls. If the task has to start
+//! over, it replays the longer log.
+//!
+//! The job waits only for a limited time, its *patience*. After that it releases everything, and the
+//! caller starts another one. A slow or blocked caller therefore delays others only that long, and
+//! cannot deadlock with them.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use gridkv_cluster::Token;
+
+use super::{
+    Action, DONE, Ending, Expected, Log, LoggedCall, Placement, Replay, Verdict, atomically, calls,
+    in_scope,
+};
+use crate::commands::embedded::Output;
+use crate::error::Result;
+use crate::exec::job::{Job, JobResult, ReplicationHooks, retryable_with_key};
+use crate::shard::View;
+
+/// Each logged call adds this to the patience, so that waiting costs no less than another replay would.
+const PATIENCE_PER_CALL: Duration = Duration::from_micros(10);
+/// Results are not kept once the calls of a job have returned this many bytes.
+const RESULT_BYTES_MAX: usize = 64 << 20;
+
+/// The result of a call, and its entry for the caller's log.
+pub type Answer = (Result<Output>, Arc<LoggedCall>);
+
+/// The next action of the caller.
+struct Request {
+    /// The calls without results that precede it.
+    deferred: Log,
+    action: Action,
+    answer: oneshot::Sender<Answer>,
+}
+
+/// The caller's end of an interactive job. Dropping it ends the job without an effect, unless a commit
+/// has been sent.
+pub struct Connection {
+    requests: mpsc::Sender<Request>,
+    home: Arc<AtomicU64>,
+    /// Completes when the job has ended.
+    pub verdict: JobResult<Verdict>,
+}
+
+impl Connection {
+    /// Returns a job that replays `log`, and then takes `action`. It starts by locking the keys of those
+    /// calls and of `earlier`. The receiver gets the answer to a call.
+    #[must_use]
+    pub fn open(
+        (log, action): (Log, Action),
+        earlier: &Log,
+        patience: Duration,
+        placement: Placement<'_>,
+    ) -> (Box<dyn Job>, Self, oneshot::AsyncReceiver<Answer>) {
+        let known = calls(&log, &action).chain(earlier.iter().map(|it| &it.call));
+        let (mut header, token) = placement.header(known);
+        let plan = header.plan.get_or_insert_default();
+        plan.is_interactive = true;
+        plan.has_all_keys = false;
+        let ((sender, requests), (answer, receiver)) = (mpsc::channel(), oneshot::async_channel());
+        let home = Arc::new(AtomicU64::new(token.0));
+        let mut state = Interactive {
+            log,
+            current: Some((action, answer)),
+            requests,
+            home: Arc::clone(&home),
+            patience,
+            result_bytes: 0,
+            has_expired: false,
+        };
+        let tag_key = placement.is_replicated.then(|| header.key.clone());
+        let work = move |view: &mut View| in_scope(view, tag_key.as_deref(), |it| state.run(it));
+        let (job, verdict) = retryable_with_key(header, token, work, ReplicationHooks::default());
+        (job, Self { requests: sender, home, verdict }, receiver)
+    }
+
+    /// Passes further calls without results to the job, and then an action. The receiver gets the answer to
+    /// a call, unless the job ends first. The caller must then wake the [core](Connection::home).
+    pub fn send(&self, deferred: Log, action: Action) -> oneshot::AsyncReceiver<Answer> {
+        let (answer, receiver) = oneshot::async_channel();
+        // The job may have ended.
+        let _ = self.requests.send(Request { deferred, action, answer });
+        receiver
+    }
+
+    /// Returns true if the job is known to have ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        Arc::strong_count(&self.home) == 1
+    }
+
+    /// Returns a token of the core on which the job waits. See [`Core::wake_tasks`](crate::machine::Core::wake_tasks).
+    #[must_use]
+    pub fn home(&self) -> Token {
+        Token(self.home.load(Ordering::Relaxed))
+    }
+}
+
+/// The state of the job. It outlives a task that starts over.
+struct Interactive {
+    log: Log,
+    /// The action that follows the log, until it has been answered.
+    current: Option<(Action, oneshot::Sender<Answer>)>,
+    requests: mpsc::Receiver<Request>,
+    home: Arc<AtomicU64>,
+    patience: Duration,
+    result_bytes: usize,
+    has_expired: bool,
+}
+
+impl Interactive {
+    fn run(&mut self, view: &mut View) -> Result<Verdict> {
+        if self.has_expired {
+            return Ok(Verdict::Expired);
+        }
+        let Some(home) = view.task_home() else { return Err(view.suspend()) };
+        self.home.store(home.0, Ordering::Relaxed);
+        atomically(view, |view| self.serve(view))
+    }
+
+    fn serve(&mut self, view: &mut View) -> Result<Ending> {
+        let (mut replay, mut replayed_count) = (Replay::default(), 0);
+        loop {
+            if !replay.matches(view, &self.log[replayed_count..])? {
+                return Ok(Ending::Undo(Verdict::Conflict));
+            }
+            match &self.current {
+                None => {}
+                Some((Action::Commit, _)) => return Ok(Ending::Commit),
+                Some((Action::Abort, _)) => return Ok(Ending::Undo(DONE)),
+                Some((Action::Call(call), _)) => {
+                    let Some(result) = replay.run(view, call)? else {
+                        return Ok(Ending::Undo(Verdict::Conflict));
+                    };
+                    view.validate_reads()?;
+                    self.answer(result);
+                }
+            }
+            replayed_count = self.log.len();
+            let Some(Request { deferred, action, answer }) = self.next_request(view)? else {
+                self.has_expired = true;
+                return Ok(Ending::Undo(Verdict::Expired));
+            };
+            self.log.extend(deferred);
+            self.current = Some((action, answer));
+        }
+    }
+
+    fn answer(&mut self, result: Result<Output>) {
+        let Some((Action::Call(call), sender)) = self.current.take() else {
+            unreachable!("only a call has an answer")
+        };
+        self.result_bytes += result.as_ref().map_or(0, Output::memory_bytes);
+        let expected = if self.result_bytes <= RESULT_BYTES_MAX {
+            Expected::Result(result.clone())
+        } else {
+            Expected::Forgotten
+        };
+        let logged = Arc::new(LoggedCall { call, expected });
+        self.log.push(Arc::clone(&logged));
+        // The caller may have left.
+        let _ = sender.send((result, logged));
+    }
+
+    /// Returns `None` if the caller has left, or takes too long.
+    fn next_request(&self, view: &mut View) -> Result<Option<Request>> {
+        let call_count = u32::try_from(self.log.len()).unwrap_or(u32::MAX);
+        let patience = self.patience.saturating_add(PATIENCE_PER_CALL * call_count);
+        let deadline = view.budget().clock().monotonic().saturating_add(patience);
+        loop {
+            match self.requests.try_recv() {
+                Ok(request) => return Ok(Some(request)),
+                Err(mpsc::TryRecvError::Empty) if view.budget().clock().monotonic() < deadline => {
+                    view.wait_for_caller()?;
+                }
+                Err(_) => return Ok(None),
+            }
+        }
+    }
+}

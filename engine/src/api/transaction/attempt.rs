@@ -1,0 +1,364 @@
+//! One attempt of a transaction: its log, and the three ways in which it gets a result.
+//!
+//! | way | used | validates the earlier results by |
+//! |---|---|---|
+//! | a read in the calling thread | for strings in memory, until a core has run a call | reading their versions again |
+//! | a replay | otherwise | running their calls again |
+//! | an interactive job | after a conflict, and for a long log | holding their locks |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::quorum::Level;
+use gridkv_cluster::{Version, WallTime};
+use gridkv_core::commands::embedded::strings::StringRead;
+use gridkv_core::commands::embedded::transaction::interactive::Connection;
+use gridkv_core::commands::embedded::transaction::{
+    Action, Expected, Log, LoggedCall, Placement, Verdict, replay_job,
+};
+use gridkv_core::commands::embedded::{Call, Effect, Operation, Output};
+use gridkv_core::error::Error;
+use gridkv_core::exec::job::Access;
+use gridkv_storage::Record;
+
+use crate::api::handle::Handle;
+use crate::api::operations::reply::Request;
+use crate::clock::wall_time;
+use crate::runtime::mailbox::Message;
+use crate::runtime::state::CoreState;
+
+/// A longer log is not replayed for each call, which would take quadratic time.
+const REPLAYED_COUNT_MAX: usize = 32;
+const REPLAYED_BYTES_MAX: usize = 256 << 10;
+/// Reads in the calling thread take quadratic time too, but each step is far cheaper.
+const DIRECT_COUNT_MAX: usize = 256;
+/// An interactive job waits at least this long for the next call.
+const PATIENCE_MIN: Duration = Duration::from_millis(20);
+/// The patience is twice the time that the previous attempt took. A transaction that has still outlasted a long
+/// one this often is waiting for something that its own locks delay.
+const LONG_PATIENCE: Duration = Duration::from_secs(1);
+const OVERRUN_COUNT_MAX: u8 = 3;
+const DEADLOCK: &str =
+    "the transaction keeps losing its locks; it probably waits for another call on its keys";
+
+/// A result of the attempt is outdated, so it must start over.
+pub(super) struct Conflict;
+
+/// The outer error has ended only the call.
+pub(super) type Checked<T> = Result<Result<T, Conflict>, Error>;
+
+/// Changes whenever a record does. `None` stands for an absent key.
+type Stamp = Option<(Version, Option<WallTime>)>;
+
+fn stamp_of(record: Option<&Record<'_>>) -> Stamp {
+    record.map(|it| (it.version, it.expires_at))
+}
+
+pub(super) struct Attempt {
+    handle: Handle,
+    log: Log,
+    log_bytes: usize,
+    /// The positions in the log of the reads in the calling thread. `None` once there is another result.
+    direct_reads: Option<Vec<(usize, Stamp)>>,
+    /// Set if calls use an interactive job.
+    patience: Option<Duration>,
+    job: Option<OpenJob>,
+    /// True if a job has stopped waiting for this attempt.
+    has_lost_locks: bool,
+    /// The number of earlier attempts that have lost their locks despite a [`LONG_PATIENCE`].
+    overrun_count: u8,
+    /// The log of the previous attempt, whose keys this one probably needs too.
+    previous: Log,
+    /// The names of the keyspaces that it has used, with their prefixes.
+    keyspaces: Vec<(Arc<str>, Vec<u8>)>,
+}
+
+/// An interactive job. Dropping it releases its locks.
+struct OpenJob {
+    handle: Handle,
+    /// `None` only during the drop.
+    connection: Option<Connection>,
+    /// The length of the part of the log that the job has received.
+    sent_count: usize,
+}
+
+impl OpenJob {
+    fn connection(&mut self) -> &mut Connection {
+        self.connection.as_mut().expect("the connection lives until drop")
+    }
+}
+
+impl Drop for OpenJob {
+    fn drop(&mut self) {
+        if let Some(home) = self.connection.take().map(|it| it.home()) {
+            wake(&self.handle, home);
+        }
+    }
+}
+
+fn wake(handle: &Handle, home: gridkv_cluster::Token) {
+    let (node, wake) = (handle.node(), |state: &mut CoreState| state.core.wake_tasks());
+    node.ports[node.layout.core_of(home)].post_now(Message::Call(Box::new(wake)));
+}
+
+impl Attempt {
+    pub(super) fn new(handle: Handle) -> Self {
+        Self {
+            direct_reads: (!handle.is_replicated()).then(Vec::new),
+            handle: handle.with_level(Level::Linearizable),
+            log: Log::new(),
+            log_bytes: 0,
+            patience: None,
+            job: None,
+            has_lost_locks: false,
+            overrun_count: 0,
+            previous: Log::new(),
+            keyspaces: Vec::new(),
+        }
+    }
+
+    /// Returns the attempt that follows this one, which has met a conflict after `elapsed`.
+    pub(super) fn next(&mut self, elapsed: Duration) -> Result<Self, Error> {
+        self.release_locks();
+        let is_overrun = self.has_lost_locks && self.patience.is_some_and(|it| it >= LONG_PATIENCE);
+        let overrun_count = self.overrun_count + u8::from(is_overrun);
+        if overrun_count == OVERRUN_COUNT_MAX {
+            return Err(Error::Limit(DEADLOCK.into()));
+        }
+        let patience = self.patience.unwrap_or_default().max(elapsed).saturating_mul(2);
+        Ok(Self {
+            overrun_count,
+            direct_reads: None,
+            patience: Some(patience.max(PATIENCE_MIN)),
+            previous: std::mem::take(&mut self.log),
+            ..Self::new(self.handle.clone())
+        })
+    }
+
+    pub(super) fn release_locks(&mut self) {
+        self.job = None;
+    }
+
+    /// Runs a call. If the future is dropped, the attempt goes on without the call.
+    pub(super) async fn run(&mut self, request: Request) -> Checked<Output> {
+        match request {
+            Request::Ready(call) => self.run_call(call).await,
+            Request::InKeyspace(name, call) => Box::pin(self.run_in_keyspace(name, call)).await,
+            Request::Invalid(error) => Err(error),
+        }
+    }
+
+    /// The catalog is not part of the transaction, so a drop of the keyspace is detected after each call.
+    async fn run_in_keyspace(&mut self, name: Arc<str>, call: Box<Call>) -> Checked<Output> {
+        let prefix = match self.keyspaces.iter().find(|it| it.0 == name) {
+            Some((_, prefix)) => prefix.clone(),
+            None => {
+                let prefix = self.handle.keyspace_prefix(&name, Effect::Produce).await?;
+                self.keyspaces.push((Arc::clone(&name), prefix.clone()));
+                prefix
+            }
+        };
+        let call = call.with_prefix(&prefix);
+        if call.operation().is_deferrable() {
+            return self.run_call(call).await;
+        }
+        let unchecked = Unchecked { len: self.log.len(), attempt: self };
+        let result = unchecked.attempt.run_call(call).await;
+        let current = unchecked.attempt.handle.keyspace_prefix(&name, Effect::Consume).await?;
+        std::mem::forget(unchecked);
+        if current == prefix { result } else { Ok(Err(Conflict)) }
+    }
+
+    async fn run_call(&mut self, call: Call) -> Checked<Output> {
+        match self.run_at_once(call)? {
+            Ok(output) => Ok(Ok(output)),
+            Err(call) => self.send(Action::Call(call)).await,
+        }
+    }
+
+    /// Runs a call in this thread, or returns it if it needs a core.
+    pub(super) fn run_at_once(&mut self, call: Call) -> Result<Result<Output, Call>, Error> {
+        self.check_tags(&call)?;
+        let call = call.made_at(wall_time());
+        if call.operation().is_deferrable() {
+            self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
+            return Ok(Ok(().into()));
+        }
+        if let Some((output, stamp)) = self.read_directly(&call) {
+            let position = self.log.len();
+            self.direct_reads.iter_mut().for_each(|reads| reads.push((position, stamp)));
+            self.push(Arc::new(LoggedCall {
+                call,
+                expected: Expected::Result(Ok(output.clone())),
+            }));
+            return Ok(Ok(output));
+        }
+        self.direct_reads = None;
+        if self.log.len() >= REPLAYED_COUNT_MAX || self.log_bytes > REPLAYED_BYTES_MAX {
+            self.patience.get_or_insert(PATIENCE_MIN);
+        }
+        Ok(Err(call))
+    }
+
+    /// Commits the attempt, or else makes sure that its results can be relied on.
+    pub(super) async fn finish(&mut self, should_commit: bool) -> Checked<Output> {
+        let has_writes = self.log.iter().any(|it| it.call.operation().effect() != Effect::Read);
+        let action = if should_commit && has_writes { Action::Commit } else { Action::Abort };
+        // Only an interactive job returns results before they are confirmed and durable.
+        let is_confirmed = self.patience.is_none() || self.log.is_empty();
+        if matches!(action, Action::Abort) && is_confirmed {
+            return Ok(Ok(().into()));
+        }
+        self.send(action).await
+    }
+
+    fn push(&mut self, logged: Arc<LoggedCall>) {
+        self.log_bytes += logged.memory_bytes();
+        self.log.push(logged);
+    }
+
+    fn check_tags(&self, call: &Call) -> Result<(), Error> {
+        if !self.handle.is_replicated() {
+            return Ok(());
+        }
+        let token_key = self.handle.node().token_keys.current();
+        let tag = token_key.hash_tag(self.log.first().map_or(call, |it| &it.call).key());
+        if call.keys().all(|key| token_key.hash_tag(key) == tag) {
+            Ok(())
+        } else {
+            Err(Error::WrongTag)
+        }
+    }
+
+    /// Reads a string in this thread, if all results so far are then known to be from one point in time.
+    ///
+    /// A record whose version is unchanged has not been written in between. An absent key has no version,
+    /// so there may be only one, and that point is when it is read again.
+    fn read_directly(&self, call: &Call) -> Option<(Output, Stamp)> {
+        let reads = self.direct_reads.as_ref().filter(|_| self.log.len() < DIRECT_COUNT_MAX)?;
+        let is_written = |it: &Arc<LoggedCall>| {
+            it.expected == Expected::Success && it.call.keys().any(|key| key == call.key())
+        };
+        // A time to live must be computed from the time of the call.
+        let is_direct =
+            matches!(call.operation(), Operation::StringRead(it) if *it != StringRead::TimeToLive);
+        if !is_direct || self.log.iter().any(is_written) {
+            return None;
+        }
+        let read =
+            |record: Option<&Record<'_>>| Some((call.read(record, wall_time)?, stamp_of(record)));
+        let (output, stamp) = self.handle.read_record(call.key(), read)?;
+        if reads.is_empty() {
+            return Some((output, stamp));
+        }
+        let all = reads.iter().map(|(at, stamp)| (self.log[*at].call.key(), *stamp));
+        let is_unchanged = |(key, stamp): (&[u8], Stamp)| {
+            self.handle.read_record(key, |record| Some(stamp_of(record))) == Some(stamp)
+        };
+        let mut absent = all.clone().filter(|it| it.1.is_none());
+        let is_consistent = match (absent.next(), absent.next(), stamp) {
+            (None, ..) => all.clone().all(is_unchanged),
+            (Some(absent), None, Some(_)) => {
+                let mut present =
+                    all.clone().filter(|it| it.1.is_some()).chain([(call.key(), stamp)]);
+                is_unchanged(absent) && present.all(is_unchanged)
+            }
+            _ => false,
+        };
+        is_consistent.then_some((output, stamp))
+    }
+
+    /// Has a core take an action, and logs a call with its result.
+    async fn send(&mut self, action: Action) -> Checked<Output> {
+        let first = match (self.log.first(), &action) {
+            (Some(first), _) => &first.call,
+            (None, Action::Call(call)) => call,
+            (None, _) => unreachable!("an empty attempt needs no job"),
+        };
+        let core = self.handle.node().layout.core_of(self.handle.token_of(first.key()));
+        let is_commit = matches!(action, Action::Commit);
+        let verdict = match self.patience {
+            None => self.replay(core, action).await,
+            Some(patience) => self.interact(core, action, patience).await,
+        };
+        match verdict {
+            Ok(Verdict::Done(result)) => result.map(Ok),
+            Ok(Verdict::Conflict | Verdict::Expired) => Ok(Err(Conflict)),
+            Err(error) if is_commit => Err(error),
+            Err(Error::Unknown { why }) => Err(Error::NotApplied { why }),
+            Err(error) => Err(self.handle.refine(error, Access::Read, core)),
+        }
+    }
+
+    fn placement(&self) -> Placement<'_> {
+        let token_key = self.handle.node().token_keys.current();
+        Placement { token_key, is_replicated: self.handle.is_replicated() }
+    }
+
+    async fn replay(&mut self, core: usize, action: Action) -> Result<Verdict, Error> {
+        let call = if let Action::Call(call) = &action { Some(call.clone()) } else { None };
+        let (job, verdict) = replay_job(self.log.clone(), action, self.placement());
+        self.handle.caller().post(core, Message::Job(job)).await?;
+        let verdict = self.handle.caller().wait_for(verdict).await??;
+        if let (Some(call), Verdict::Done(result)) = (call, &verdict) {
+            self.push(Arc::new(LoggedCall { call, expected: Expected::Result(result.clone()) }));
+        }
+        Ok(verdict)
+    }
+
+    async fn interact(
+        &mut self,
+        core: usize,
+        action: Action,
+        patience: Duration,
+    ) -> Result<Verdict, Error> {
+        // If this future is dropped, so is the job, which may have run the call.
+        let mut open = self.job.take();
+        self.has_lost_locks |= open.take_if(|it| it.connection().has_ended()).is_some();
+        loop {
+            let (mut job, answer) = match open.take() {
+                Some(mut job) => {
+                    let deferred = self.log[job.sent_count..].to_vec();
+                    let answer = job.connection().send(deferred, action.clone());
+                    wake(&self.handle, job.connection().home());
+                    (job, answer)
+                }
+                None => {
+                    let start = (self.log.clone(), action.clone());
+                    let (job, connection, answer) =
+                        Connection::open(start, &self.previous, patience, self.placement());
+                    self.handle.caller().post(core, Message::Job(job)).await?;
+                    let (handle, connection) = (self.handle.clone(), Some(connection));
+                    (OpenJob { handle, connection, sent_count: 0 }, answer)
+                }
+            };
+            if let Ok((result, logged)) = self.handle.caller().wait_for(answer).await {
+                self.push(logged);
+                job.sent_count = self.log.len();
+                self.job = Some(job);
+                return Ok(Verdict::Done(result));
+            }
+            let verdict = (&mut job.connection().verdict).await;
+            // The job has ended, so it need not be woken.
+            job.connection = None;
+            match verdict.map_err(|_| Error::Interrupted)?? {
+                Verdict::Expired => self.has_lost_locks = true,
+                verdict => return Ok(verdict),
+            }
+        }
+    }
+}
+
+/// Removes a call from the log unless it is forgotten, because the caller does not get its result.
+struct Unchecked<'a> {
+    attempt: &'a mut Attempt,
+    len: usize,
+}
+
+impl Drop for Unchecked<'_> {
+    fn drop(&mut self) {
+        self.attempt.log.truncate(self.len);
+        self.attempt.direct_reads = None;
+        self.attempt.release_locks();
+    }
+}
