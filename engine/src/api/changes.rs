@@ -160,7 +160,7 @@ impl Handle {
     /// let builder = gridkv::Engine::builder().storage("memory");
     /// let engine = builder.change_log(1 << 20).open()?;
     /// let store = engine.handle().blocking();
-    /// let mut changes = store.changes()?;
+    /// let mut changes = store.iter(store.handle().changes()?)?;
     /// store.set("greeting", "hello")?;
     /// let Some(Change::Set { key, value, .. }) = changes.next() else { unreachable!() };
     /// assert_eq!(key, b"greeting");

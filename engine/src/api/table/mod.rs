@@ -237,7 +237,6 @@ impl<K: Codec, V: Codec> Table<K, V> {
 
     /// Returns all entries, in no particular order. This [scans](crate::Handle::keys) the keys of the whole
     /// store; use an [`OrderedTable`] to list a small table in a large store.
-    #[must_use]
     pub fn entries(&self, store: &impl DirectStore) -> Entries<K, V> {
         // The future must not depend on the lifetimes of the types.
         let (table, store) = (Table::<(), ()>::at(self.place.clone()), store.clone());
