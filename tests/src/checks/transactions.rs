@@ -54,14 +54,21 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
 }
 
 /// The locks and scoped variables of the application stay intact, however a transaction has to wait.
+#[expect(clippy::await_holding_lock, reason = "applications do so")]
 fn check_application_state(stores: &[Handle], prefix: &str) {
     let (step, config) = (Mutex::new(1), RwLock::new(1));
     let keys = Vec::from_iter((0..4).map(|it| format!("{prefix}state{it}")));
     on_threads(stores, 2, |store, tenant| {
         let caller = thread::current().id();
         let work = async |tx: Transaction| {
-            tx.increment(&keys[0], *step.lock().expect("it is not poisoned")).await?;
-            tx.increment(&keys[1], *config.read().expect("it is not poisoned")).await?;
+            {
+                let factors = (
+                    step.lock().expect("it is not poisoned"),
+                    config.read().expect("it is not poisoned"),
+                );
+                tx.increment(&keys[0], *factors.0 * *factors.1).await?;
+            }
+            tx.increment(&keys[1], 1).await?;
             BUFFER.with_borrow_mut(|key| {
                 key.clone_from(&keys[2]);
                 block_on(tx.increment(key.as_str(), 1))
