@@ -124,8 +124,15 @@ pub(crate) fn range(directory: &Path) -> Result {
     }
     store.sync()?;
     engine.shutdown()?;
+    let before_start = read_bytes()?;
     let engine = open()?;
     let store = engine.handle().blocking();
+    // The reads of the background work that follows a start would count too.
+    let mut settled = before_start;
+    while std::mem::replace(&mut settled, read_bytes()?) != settled {
+        std::thread::sleep(DURATION);
+    }
+    println!("the start: {} MiB read", (settled - before_start) >> 20);
     for (len, table) in tables {
         let before = read_bytes()?;
         let found = store.iter(table.range(store.handle(), len / 2..len / 2 + 10))?;
