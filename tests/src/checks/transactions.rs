@@ -54,7 +54,6 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
 }
 
 /// The locks and scoped variables of the application stay intact, however a transaction has to wait.
-#[expect(clippy::await_holding_lock, reason = "applications do so")]
 fn check_application_state(stores: &[Handle], prefix: &str) {
     let (step, config) = (Mutex::new(1), RwLock::new(1));
     let keys = Vec::from_iter((0..4).map(|it| format!("{prefix}state{it}")));
