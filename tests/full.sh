@@ -63,14 +63,6 @@ tests/without_io_uring.py "${cargo_test[@]}" --test={embedding,leaks,wake_ups} -
 # The nightly run repeats the slow ones too.
 tests/without_io_uring.py "${cargo_test[@]}" --test={cluster,disk,serving}
 
-step "embedded transactions in a program whose panics abort"
-# Only the last crate needs that setting, so this reuses the libraries of the tests.
-# shellcheck disable=SC2012
-library=$(ls -t "$target"/debug/deps/libgridkv_tests-*.rlib | head -n 1)
-echo 'fn main() { gridkv_tests::checks::transactions::check_cold_engine() }' |
-    rustc - --edition 2024 -C panic=abort -L "$target/debug/deps" --extern gridkv_tests="$library" -o "$target/debug/aborting"
-"$target/debug/aborting"
-
 step "examples"
 # They were built with the tests, and check their own results.
 for example in engine/examples/*.rs; do

@@ -46,6 +46,9 @@ jobs:
           - name: without io_uring
             tier: full
             run: as-root tests/without_io_uring.py cargo test --workspace --config .cargo/full.toml --test={cluster,disk,serving} -- --include-ignored
+          - name: panics that abort
+            tier: none
+            run: tests/panic_abort.sh
           - name: soak
             tier: full
             run: as-root cargo xtask soak --fixed --minutes 120

@@ -34,7 +34,7 @@ fn on_threads(stores: &[Handle], count: usize, work: impl Fn(Blocking, usize) + 
     });
 }
 
-/// Runs all checks on a cold engine with two cores. The full tier calls it with `panic = "abort"`.
+/// Runs all checks on a cold engine with two cores. `tests/panic_abort.sh` calls it with `panic = "abort"`.
 pub fn check_cold_engine() {
     let node = Node::cold();
     check_all(&[node.handle()], "");

@@ -144,12 +144,12 @@ pub fn replay_job(
     if placement.is_replicated && !has_writes(&log, &action) {
         header.access = Access::Read;
     }
-    let mut hooks = ReplicationHooks::default();
-    #[cfg(feature = "commands")]
-    if placement.is_replicated {
-        hooks.equivalent = forwarding::command(&log, &action);
-    }
     let is_replicated = placement.is_replicated;
+    let hooks = ReplicationHooks {
+        #[cfg(feature = "commands")]
+        equivalent: is_replicated.then(|| forwarding::command(&log, &action)).flatten(),
+        ..ReplicationHooks::default()
+    };
     let work = move |view: &mut View| {
         let first = calls(&log, &action).next().expect("a job has a call");
         in_scope(view, is_replicated.then(|| first.key()), |view| run(view, &log, &action))
