@@ -1,7 +1,7 @@
 //! A job that stays open between the calls of a transaction, so that no other request can change what it
 //! has read.
 //!
-//! It is a [task](crate::exec::task) like any other: it holds the locks of its keys, or is first in the
+//! It is a task like any other: it holds the locks of its keys, or is first in the
 //! queue of its slot. It replays the log, and then waits for further calls. If the task has to start
 //! over, it replays the longer log.
 //!

@@ -5,7 +5,7 @@
 //! more call and undoes all writes, or commits them. This is validation by value, as in Dalessandro et
 //! al., "NOrec" (PPoPP 2010).
 //!
-//! A transaction that has met a conflict, or whose log is long, uses an [interactive](interactive)
+//! A transaction that has met a conflict, or whose log is long, uses an [interactive]
 //! job instead.
 //!
 //! # Invariants
