@@ -27,6 +27,8 @@ EMBEDDED = [
     "An embedded read that runs in the caller's thread sees every write and flush that was acknowledged before it.",
     "An embedded read on a standalone node returns the last durable version, and never a write that a crash could "
     "undo at `commit` durability.",
+    "An embedded transaction is serializable, and even an attempt that is retried sees a consistent state. It runs on "
+    "the caller's stack, and finishes under contention.",
     "A work queue loses no job when processes are killed, alone or on three replicas.",
     "Dropping the future of a cancel-safe call loses nothing. Other calls take effect as a whole or not at all.",
     "A handle reads its own enqueued writes, and applies those of a key in order.",
