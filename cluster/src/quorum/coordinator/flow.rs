@@ -53,8 +53,8 @@ const BACKLOG_BYTES_MIN: usize = 2 * MARK_BYTES;
 const MARK_COUNT_MAX: usize = 1_024;
 /// A peer lags if another is ahead by this many marks, or by the second number if that link is slow too.
 const LAG_MARK_COUNTS: [usize; 2] = [8, 32];
-/// It also lags if only its link has a backlog of this age, or of the second if the link is crawling. After a burst,
-/// one of several equal links may need seconds longer than the others.
+/// It also lags if another link is idle, and its own has a backlog of this age, or of the second if it is crawling. After a
+/// burst, one of several equal links may need seconds longer than the others.
 const LAG_TIMES: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3)];
 /// A stream is slow once it has been within frames for this long. Well below any timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
@@ -106,8 +106,13 @@ impl Window {
 
     /// Returns true if the link delivers less than [`MARK_BYTES`] per second.
     fn is_crawling(&self, now: Instant) -> bool {
-        let seconds = now.saturating_since(self.advanced_at).as_secs() as usize;
-        self.marks.front().is_some_and(|it| seconds >= it.1 / MARK_BYTES)
+        let millis = now.saturating_since(self.advanced_at).as_millis();
+        self.marks.front().is_some_and(|it| millis * MARK_BYTES as u128 >= it.1 as u128 * 1_000)
+    }
+
+    /// Returns true if the link has carried no bulk data lately, and so has left the bandwidth to the others.
+    fn is_idle(&self, now: Instant) -> bool {
+        self.marks.is_empty() && now > self.advanced_at + MEMORY
     }
 }
 
@@ -356,7 +361,7 @@ impl Coordinator {
             let mut windows = self.flow.windows.range((peer, 0)..=(peer, u16::MAX)).map(|it| it.1);
             let mark = window.marks.get(LAG_MARK_COUNTS[usize::from(self.is_link_slow(now, peer))]);
             mark.is_some_and(|mark| windows.clone().any(|it| mark.0 < it.acknowledged))
-                || (is_late && !windows.any(|it| it.has_backlog_of(now, MEMORY)))
+                || (is_late && windows.all(|it| it.is_idle(now)))
         };
         let is_other = |peer: &NodeId| *peer != node && Some(*peer) != view.local;
         view.reachable

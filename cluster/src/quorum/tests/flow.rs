@@ -146,6 +146,19 @@ fn peer_lags_beside_an_idle_link() {
     }
 }
 
+/// Connections that share a bottleneck take turns, and one of them can stall for seconds.
+#[test]
+fn stalled_peer_keeps_up_with_a_busy_link() {
+    let mut script = Script::new(3);
+    fill(&mut script, 3);
+    for _ in 0..12 {
+        let mark = fill(&mut script, 2);
+        transfer(&mut script, 3, Duration::from_millis(500));
+        script.coordinator.on_reply(script.now(), NodeId(2), mark, None);
+        assert!(!script.coordinator.is_lagging(script.now().at, NodeId(3)));
+    }
+}
+
 /// Returns a coordinator whose link to node 3 has seconds of backlog.
 fn with_saturated_link() -> Script {
     let mut script = Script::new(3);
