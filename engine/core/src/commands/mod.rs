@@ -22,6 +22,8 @@ pub(crate) mod hashes;
 #[cfg(feature = "commands")]
 pub(crate) mod keys;
 #[cfg(feature = "commands")]
+mod lcs;
+#[cfg(feature = "commands")]
 pub mod listing;
 #[cfg(feature = "commands")]
 pub mod monitor;

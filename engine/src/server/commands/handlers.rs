@@ -6,7 +6,7 @@ use gridkv_core::exec::{Command, Run};
 
 use super::Handler::{self, Session};
 use super::cluster::{self, sentinel};
-use super::keys::{lcs, scan, sync};
+use super::keys::{scan, sync};
 use super::reports::{info, keys, latency, memory};
 use super::{
     acl, client_pause, docs, functions, node, persistence, pubsub, scripts, session, transactions,
@@ -119,7 +119,6 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("latency|history", task!(latency::history)),
     ("latency|latest", task!(latency::latest)),
     ("latency|reset", task!(latency::reset)),
-    ("lcs", task!(lcs::lcs, Background)),
     ("memory|doctor", task!(memory::doctor)),
     ("memory|malloc-stats", task!(memory::allocator_stats)),
     ("memory|purge", task!(memory::purge)),

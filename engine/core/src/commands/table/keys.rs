@@ -2,7 +2,7 @@
 
 use super::row::*;
 use crate::commands::hashes::{self, expiry as fields};
-use crate::commands::{bits, conditional, dumps, keys, multi_key, strings};
+use crate::commands::{bits, conditional, dumps, keys, lcs, multi_key, strings};
 use crate::exec::{Command, Flag, KeyOp, Run};
 use crate::shard::View;
 
@@ -130,11 +130,11 @@ pub(super) const ROWS: &[Command] = &[
         "Increments a number.").with_keys(ONE_KEY, UPDATES),
     command("increx", -2, WRITE_OOM_FAST, "string", "8.8.0", Run::Key(conditional::increment),
         "Increments a number within bounds, and sets its expiry.").with_keys(ONE_KEY, UPDATES)
-        .with_event("incrby"),
+        .with_event("incrby").with_options(Options::All),
     command("keys", 2, READ, "generic", "1.0.0", Run::Task,
         "Returns all keys that match a pattern.").with_flag(Flag::ListsKeys)
         .with_categories(categories::DANGEROUS_KEYSPACE),
-    command("lcs", -3, READ, "string", "7.0.0", Run::Task,
+    command("lcs", -3, READ, "string", "7.0.0", Run::MultiKey(lcs::lcs),
         "Finds the longest common subsequence of two values.").with_keys(TWO_KEYS, READS),
     command("mget", -2, READ_FAST, "string", "1.0.0", Run::PerKey(KeyOp::Get),
         "Returns the values of keys.").with_keys(KEY_LIST, READS),

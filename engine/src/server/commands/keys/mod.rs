@@ -1,6 +1,5 @@
 //! Commands that read several keys or all keys, and therefore run as tasks.
 
-pub(crate) mod lcs;
 pub(super) mod reads;
 pub(crate) mod scan;
 pub(crate) mod sync;

@@ -1,17 +1,14 @@
-//! `LCS`, which reads both values atomically on a standalone node, and one after the other in a
-//! cluster.
+//! `LCS`: the longest common subsequence of two strings.
 
-use gridkv_core::commands::table::resolve;
-use gridkv_core::exec::transaction::Transaction;
-use gridkv_core::exec::{integer, is_keyword};
-use gridkv_core::resp::failure::Failure;
-use gridkv_core::resp::{Reply, Value, parse_reply};
+use crate::account::working_memory::{self, MemoryUse};
+use crate::error::Error;
+use crate::exec::scope::TxnScope;
+use crate::exec::{integer, is_keyword};
+use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
 
-use super::reads::type_of;
-use crate::Error;
-use crate::runtime::state::CoreState;
-use crate::server::commands::reply::ReplyExt as _;
-use crate::server::commands::{Result, TaskCall};
+/// The number of cells between two pauses. Each takes about a unit of the work budget.
+const STEP_CELL_COUNT: usize = 16 << 10;
 
 /// The arguments of `LCS` after its keys.
 #[derive(Default)]
@@ -30,58 +27,46 @@ struct Match {
     len: usize,
 }
 
-/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
-pub(crate) async fn lcs(call: TaskCall) -> Result {
-    let options = parse_lcs_options(&call.arguments[3..])?;
-    let [a, b] = read_both(&call).await?;
-    let limits = |state: &mut CoreState| state.settings.request_limits();
-    let max_bytes = call.handle.caller().on_core(call.core, limits).await?.bytes;
-    if (a.len() + 1).saturating_mul(b.len() + 1) > max_bytes / size_of::<u32>() {
+/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
+pub(super) fn lcs(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let options = parse_lcs_options(&args[3..])?;
+    let (a, b) = (read_value(scope, args[1])?, read_value(scope, args[2])?);
+    let max_bytes = scope.view.request_bytes_max();
+    let table_bytes = (a.len() + 1).saturating_mul(b.len() + 1).saturating_mul(size_of::<u32>());
+    if table_bytes > max_bytes {
         return Err(Error::RequestMemory { max_bytes }.into());
     }
-    let table = lcs_table(&a, &b).await;
+    // This ends an inline attempt before it allocates a large table.
+    scope.view.charge_work(table_bytes / size_of::<u32>())?;
+    working_memory::charge(MemoryUse::Scratch, table_bytes);
+    let table = lcs_table(&a, &b, || Ok(scope.view.charge_work(STEP_CELL_COUNT)?))?;
     let len = i64::from(*table.last().expect("the table is not empty"));
     if options.wants_len {
-        call.reply(|reply| reply.integer(len));
+        reply.integer(len);
         return Ok(());
     }
     let (common, matches) = lcs_backtrack(&table, &a, &b);
     if options.wants_matches {
-        call.reply(|reply| write_matches(reply, &options, &matches, len));
+        write_matches(reply, &options, &matches, len);
     } else {
-        call.reply(|reply| reply.bulk(&common));
+        reply.bulk(&common);
     }
     Ok(())
 }
 
-/// Reads the values of the two keys. A missing key has an empty value.
-async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
-    let (a, b) = (&call.arguments[1], &call.arguments[2]);
-    let handle = &call.handle;
-    if [type_of(handle, a).await?, type_of(handle, b).await?]
-        .iter()
-        .flatten()
-        .any(|it| *it != "string")
-    {
-        return Err(Failure::text("ERR The specified keys must contain string values"));
+/// Returns a copy of a string. A missing key has an empty value.
+fn read_value(scope: &mut TxnScope<'_>, name: &[u8]) -> Result<Vec<u8>> {
+    let key = scope.key(name);
+    match scope.view.read(key) {
+        Ok(record) => Ok(record.map(|it| it.value.to_vec()).unwrap_or_default()),
+        Err(Error::WrongType) => {
+            Err(Failure::text("ERR The specified keys must contain string values"))
+        }
+        Err(error) => Err(error.into()),
     }
-    if handle.is_replicated() {
-        return Ok([handle.get(a).await?, handle.get(b).await?].map(Option::unwrap_or_default));
-    }
-    let command = resolve(b"mget", || None).expect("MGET is a command");
-    let mget = Transaction::single(command, &[b"mget", a, b]);
-    let reply =
-        handle.transact(call.core, |core, on_end| core.begin_with_callback(mget, on_end)).await?;
-    let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
-        return Err(Failure::limit("the values are too long to compare"));
-    };
-    Ok(std::array::from_fn(|index| match &mut values[index] {
-        Value::Bulk(value) => std::mem::take(value),
-        _ => Vec::new(),
-    }))
 }
 
-fn parse_lcs_options(args: &[Vec<u8>]) -> Result<LcsOptions> {
+fn parse_lcs_options(args: &[&[u8]]) -> Result<LcsOptions> {
     let mut options = LcsOptions::default();
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
@@ -104,24 +89,22 @@ fn parse_lcs_options(args: &[Vec<u8>]) -> Result<LcsOptions> {
 }
 
 /// Computes the LCS length of every pair of prefixes, row by row (Wagner and Fischer, "The
-/// string-to-string correction problem", 1974). Yields to other tasks periodically.
-async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
-    const CELLS_PER_YIELD: usize = 100_000;
+/// string-to-string correction problem", 1974). Calls `pause` periodically.
+fn lcs_table(a: &[u8], b: &[u8], mut pause: impl FnMut() -> Result) -> Result<Vec<u32>> {
     let width = b.len() + 1;
     let mut table = vec![0_u32; (a.len() + 1) * width];
-    let mut cells_since_yield = 0;
+    let mut cell_count = 0_usize;
     for (i, byte) in a.iter().enumerate() {
         let (above, row) = table[i * width..(i + 2) * width].split_at_mut(width);
         for (j, other) in b.iter().enumerate() {
             row[j + 1] = if byte == other { above[j] + 1 } else { above[j + 1].max(row[j]) };
-        }
-        cells_since_yield += width;
-        if cells_since_yield > CELLS_PER_YIELD {
-            cells_since_yield = 0;
-            futures_lite::future::yield_now().await;
+            cell_count += 1;
+            if cell_count.is_multiple_of(STEP_CELL_COUNT) {
+                pause()?;
+            }
         }
     }
-    table
+    Ok(table)
 }
 
 /// Backtracks through the table. Returns the subsequence and its contiguous matches, last first.
@@ -157,14 +140,15 @@ fn write_matches(reply: &mut Reply<'_>, options: &LcsOptions, matches: &[Match],
         reply.array(if options.wants_match_len { 3 } else { 2 });
         for start in [range.start_a, range.start_b] {
             reply.array(2);
-            reply.number(start);
-            reply.number(start + range.len - 1);
+            reply.count(start as u64);
+            reply.count((start + range.len - 1) as u64);
         }
         if options.wants_match_len {
-            reply.number(range.len);
+            reply.count(range.len as u64);
         }
     }
-    reply.number_entry("len", len);
+    reply.bulk(b"len");
+    reply.integer(len);
 }
 
 #[cfg(test)]
@@ -174,7 +158,7 @@ mod tests {
     #[test]
     fn lcs_matches_the_redis_documentation_example() {
         let (a, b) = (b"ohmytext", b"mynewtext");
-        let table = futures_lite::future::block_on(lcs_table(a, b));
+        let table = lcs_table(a, b, || Ok(())).unwrap();
         assert_eq!(table.last(), Some(&6));
         let (common, matches) = lcs_backtrack(&table, a, b);
         assert_eq!(common, b"mytext");
@@ -184,7 +168,7 @@ mod tests {
 
     #[test]
     fn lcs_of_disjoint_values_is_empty() {
-        let table = futures_lite::future::block_on(lcs_table(b"abc", b""));
+        let table = lcs_table(b"abc", b"", || Ok(())).unwrap();
         assert_eq!(lcs_backtrack(&table, b"abc", b""), (Vec::new(), Vec::new()));
     }
 }
