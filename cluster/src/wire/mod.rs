@@ -69,6 +69,9 @@ pub const VERSION_ABRIDGED: u16 = 27;
 /// The first version in which a member tells a slow peer that it has missed writes.
 pub const VERSION_MISSED: u16 = 27;
 
+/// The first version in which collections have content versions, and a watch names the tombstone of its key.
+pub const VERSION_WATCHES: u16 = 27;
+
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;

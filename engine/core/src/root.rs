@@ -1,24 +1,32 @@
 //! The root record of a collection, its owner record, and the keys of its pages.
 //!
 //! ```text
-//!  root    | kind, 1 | paging | length, 1 | metadata | present, 1 | detached | parts | padding |
+//!  root    | kind, 1 | paging | length, 1 | metadata | present, 1 | detached | parts | padding | content |
 //!  paging  | ID, 12 | creation, 8 | page count, 4 | bytes, 8 | trunk, 12 | length, 1 | free pages |
 //!  part    | entry count, 4 | length, 2 | top node |
+//!  content | timestamp, 8 | node, 2 |
 //!  owner   | page count, 4 | length, 4 | key of the root | padding |
 //! ```
 //!
 //! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`], and the link
 //! `detached` if `present` has `DETACHED`. Its other bits stand for the parts. The hidden
 //! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
+//!
+//! Consumer groups and the sweep rewrite a root without changing what `WATCH` and client-side caches
+//! observe. Only such a write sets `MAINTAINED` in `present`, and appends the [`content_version`].
 
 use std::ops::Range;
 
 use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
-use gridkv_cluster::{Mutation, Slot, Timestamp, Token, ValueType, WallTime};
+use gridkv_cluster::{Mutation, NodeId, Slot, Timestamp, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 
 /// The bit that announces the link to the detached pages of a root.
 pub(crate) const DETACHED: u8 = 0x80;
+
+/// The bit that announces the content version of a root.
+pub(crate) const MAINTAINED: u8 = 0x40;
+pub(crate) const CONTENT_VERSION_BYTES: usize = 10;
 
 /// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +181,41 @@ pub(crate) fn meta_range(root: &[u8]) -> Option<Range<usize>> {
 /// Returns true if a root has [detached](crate::types::btree::detached) pages.
 pub(crate) fn has_detached(root: &[u8]) -> bool {
     meta_range(root).and_then(|meta| root.get(meta.end)).is_some_and(|it| it & DETACHED != 0)
+}
+
+/// Returns true if a value was last written by maintenance, which has not changed its content.
+#[inline]
+pub(crate) fn is_maintained(value_type: ValueType, value: &[u8]) -> bool {
+    value_type == ValueType::Collection
+        && meta_range(value)
+            .and_then(|meta| value.get(meta.end))
+            .is_some_and(|it| it & MAINTAINED != 0)
+}
+
+/// Returns the version of the last write to a key that was not maintenance.
+pub(crate) fn content_version(record: Record<'_>) -> Version {
+    let decode = || {
+        let mut bytes = &record.value.last_chunk::<CONTENT_VERSION_BYTES>()?[..];
+        let timestamp = Timestamp(u64::from_le_bytes(take(&mut bytes)?));
+        Some(Version { timestamp, node: NodeId(u16::from_le_bytes(take(&mut bytes)?)) })
+    };
+    is_maintained(record.value_type, record.value).then(decode).flatten().unwrap_or(record.version)
+}
+
+/// Adds a content version to a root, or removes it.
+pub(crate) fn set_content_version(root: &mut Vec<u8>, version: Option<Version>) {
+    let Some(at) = meta_range(root).map(|meta| meta.end).filter(|at| *at < root.len()) else {
+        return;
+    };
+    if root[at] & MAINTAINED != 0 && root.len() > at + CONTENT_VERSION_BYTES {
+        root[at] &= !MAINTAINED;
+        root.truncate(root.len() - CONTENT_VERSION_BYTES);
+    }
+    if let Some(Version { timestamp, node }) = version {
+        root[at] |= MAINTAINED;
+        root.extend_from_slice(&timestamp.0.to_le_bytes());
+        root.extend_from_slice(&node.0.to_le_bytes());
+    }
 }
 
 /// The record through which pages are found after their root is gone.

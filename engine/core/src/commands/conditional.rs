@@ -7,6 +7,7 @@ use super::strings::{add_floats, parse_expiry_option, parse_float};
 use crate::error::Error;
 use crate::exec::scope::TxnScope;
 use crate::exec::{KeyCall, integer, is_keyword, parse_number, text};
+use crate::pubsub::changed::Detail;
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Expiry, parse_integer};
@@ -169,6 +170,9 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     let numbers = match add(&current, &options)? {
         Some(Increment { sum, added }) if is_allowed => {
             let may_set_expiry = !options.only_if_no_expiry || previous_expiry.is_none();
+            if !may_set_expiry {
+                call.view.changed_keys().on_detail(Detail::KeptExpiry);
+            }
             let expiry = options.expiry.filter(|_| may_set_expiry).unwrap_or(Expiry::Keep);
             let expires_at = expiry.resolve(call.view.now(), previous_expiry);
             call.view.write_or_remove(call.key, sum.as_bytes(), expires_at)?;

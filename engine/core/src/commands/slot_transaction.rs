@@ -14,8 +14,6 @@ use std::borrow::Cow;
 use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
 use super::acl::User;
-use super::acl::denied::Denial;
-use super::monitor::attached_lines;
 use super::table::lookup;
 use crate::error::Error;
 use crate::exec::job::Access;
@@ -91,27 +89,38 @@ pub fn mark_monitored(args: &mut Vec<Cow<'_, [u8]>>) {
 }
 
 fn format_watch(watch: &Watch) -> String {
-    let Some(Version { timestamp, node }) = watch.version else { return "none".to_owned() };
-    let expiry = watch.field_expires_at.map(|at| format!(".{}", at.as_millis()));
-    format!("{}.{}{}", timestamp.0, node.0, expiry.unwrap_or_default())
+    let format = |Version { timestamp, node }| format!("{}.{}", timestamp.0, node.0);
+    match (watch.version, watch.tombstone, watch.field_expires_at) {
+        // No value has this version.
+        _ if watch.is_broken() => format(Version::ZERO),
+        (None, None, _) => "none".to_owned(),
+        (None, Some(tombstone), _) => format!("none.{}", format(tombstone)),
+        (Some(version), _, None) => format(version),
+        (Some(version), _, Some(at)) => format!("{}.{}", format(version), at.as_millis()),
+    }
 }
 
-/// Parses the state of a watched key: `none` if it was absent, or `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
-fn parse_watch(key: &[u8], arg: &[u8]) -> Result<Watch> {
-    let (version, field_expires_at) = match arg {
-        b"none" => (None, None),
-        _ => {
-            let text = text(arg);
-            let mut parts = text.splitn(3, '.');
-            let timestamp = parts.next().and_then(|it| it.parse().ok()).ok_or(Failure::Syntax)?;
-            let node = parts.next().and_then(|it| it.parse().ok()).ok_or(Failure::Syntax)?;
-            let millis =
-                parts.next().map(str::parse::<u64>).transpose().map_err(|_| Failure::Syntax)?;
-            let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-            (Some(version), millis.map(WallTime::from_millis))
-        }
+/// Parses the state of a watched key: `none[.TIMESTAMP.NODE]` if it was absent, and otherwise
+/// `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
+fn parse_watch(key: &[u8], arg: &[u8]) -> Option<Watch> {
+    let version = |timestamp: &str, node: &str| {
+        Some(Version {
+            timestamp: Timestamp(timestamp.parse().ok()?),
+            node: NodeId(node.parse().ok()?),
+        })
     };
-    Ok(Watch { key: key.to_vec(), version, field_expires_at })
+    let mut watch = Watch { key: key.to_vec(), may_be_maintained: true, ..Watch::default() };
+    match str::from_utf8(arg).ok()?.splitn(3, '.').collect::<Vec<_>>()[..] {
+        ["none"] => {}
+        ["none", timestamp, node] => watch.tombstone = Some(version(timestamp, node)?),
+        [timestamp, node] => watch.version = Some(version(timestamp, node)?),
+        [timestamp, node, millis] => {
+            watch.version = Some(version(timestamp, node)?);
+            watch.field_expires_at = Some(WallTime::from_millis(millis.parse().ok()?));
+        }
+        _ => return None,
+    }
+    Some(watch)
 }
 
 /// Parses and removes the optional user that precedes the requests of a transaction.
@@ -141,7 +150,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let mut watches = Vec::new();
     while let [WATCH, key, state, rest @ ..] = args {
-        watches.push(parse_watch(key, state)?);
+        watches.push(parse_watch(key, state).ok_or(Failure::Syntax)?);
         args = rest;
     }
     let user = take_user(&mut args)?;
@@ -185,7 +194,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     };
     match result {
         // A failed script has undone its own writes, and its reports must reach the client's node.
-        Err(failure @ Failure::Text(_)) if *kind != b"multi" && has_reports(&messages) => {
+        Err(failure @ Failure::Text(_)) if *kind != b"multi" && !messages.is_empty() => {
             out.truncate(start);
             Reply::new(out, protocol).error(failure);
         }
@@ -199,11 +208,6 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
 fn decode_failure(reply: &[u8]) -> Failure {
     let message = reply.strip_prefix(b"-").and_then(|it| it.strip_suffix(b"\r\n"));
     Failure::Text(text(message.unwrap_or(reply)))
-}
-
-/// Returns true if there are denials, or lines for a monitor, among `entries`.
-fn has_reports(entries: &[u8]) -> bool {
-    Denial::decode_all(entries).next().is_some() || attached_lines(entries).next().is_some()
 }
 
 /// Returns the keys that are known in advance.

@@ -9,7 +9,7 @@
 use gridkv_cluster::model::token::hidden::is_hidden;
 
 use super::{Command, Flag, Options, is_keyword};
-use crate::pubsub::changed::{ChangedKeys, Write};
+use crate::pubsub::changed::{ChangedKeys, Detail, Write};
 use crate::pubsub::events::Event;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
@@ -19,6 +19,7 @@ use crate::shard::View;
 const VARIANTS: &[(&str, &str, &str)] = &[
     ("expire", "PERSIST", "persist"),
     ("hexpire", "PERSIST", "hpersist"),
+    ("incrby", "BYFLOAT", "incrbyfloat"),
     ("lpop", "RIGHT", "rpop"),
     ("zadd", "INCR", "zincr"),
     ("zpopmin", "MAX", "zpopmax"),
@@ -154,7 +155,7 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
     };
     if name.is_empty() {
         // Reads and claims have no event of their own, but may create their consumer.
-        let streams = writes.iter().filter(|it| it.adds_consumer);
+        let streams = writes.iter().filter(|it| it.detail == Some(Detail::NewConsumer));
         streams.for_each(|it| emit(class, "xgroup-createconsumer", &it.key));
     }
     if name.is_empty() || is_unchanged || writes.is_empty() {
@@ -179,11 +180,12 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
             }
         }
         _ => {
-            let sets_expiry =
-                name.ends_with("set") && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has);
+            let sets_expiry = (name.ends_with("set") || name.starts_with("incrby"))
+                && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has);
             // Only the removal of the last element has an event before that of the deletion.
             let removes_elements = !matches!(class, b'g' | b'$') && !name.ends_with("store");
-            for Write { key, is_deletion, .. } in writes {
+            for Write { key, is_deletion, detail } in writes {
+                let sets_expiry = sets_expiry && *detail != Some(Detail::KeptExpiry);
                 match name {
                     "smove" => emit(class, if key == args[1] { "srem" } else { "sadd" }, key),
                     _ if *is_deletion && !removes_elements => {}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gridkv_cluster::{Version, WallTime};
+use gridkv_cluster::{ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use super::effects::Effects;
@@ -15,6 +15,8 @@ use crate::error::Result;
 use crate::pubsub::published;
 use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
+use crate::root::{content_version, is_maintained};
+use crate::shard::indexes::absences::Alarm;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Key, View};
 use crate::types::hash::next_field_expiry;
@@ -58,37 +60,71 @@ pub struct Transaction {
 }
 
 /// A watched key, with its state at the time of `WATCH`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Watch {
     /// The key.
     pub key: Vec<u8>,
-    /// `None` if the key had no value.
+    /// The [content version](content_version), or `None` if the key had no value.
     pub version: Option<Version>,
+    /// False if the value was no collection, so that any write changes it.
+    pub may_be_maintained: bool,
     /// When the next field of a hash expires. That modifies the hash without changing its version.
     pub field_expires_at: Option<WallTime>,
+    /// In a cluster, the version of the deletion of an absent key. It is valid only with an `alarm`.
+    pub tombstone: Option<Version>,
+    /// Set once an absent key may have been written, and no tombstone would show that.
+    pub alarm: Option<Alarm>,
 }
 
 impl Watch {
     /// Captures the current state of a key. This loads the value, because the field expiries are
-    /// stored in it.
+    /// stored in it. In a cluster, `alarm` must keep the tombstones from before this call on.
     ///
     /// # Errors
     ///
     /// As [`View::peek`].
-    pub fn capture(view: &mut View, key: Key<'_>) -> Result<Self> {
-        let version = view.peek(key)?.map(|record| record.version);
-        Ok(Self {
-            key: key.bytes.to_vec(),
-            version,
-            field_expires_at: next_field_expiry(view, key)?,
-        })
+    pub fn capture(view: &mut View, key: Key<'_>, alarm: Option<&Alarm>) -> Result<Self> {
+        let mut watch = Self { key: key.bytes.to_vec(), ..Self::default() };
+        if let Some(record) = view.peek(key)? {
+            watch.version = Some(content_version(record));
+            watch.may_be_maintained = record.value_type == ValueType::Collection;
+            watch.field_expires_at = next_field_expiry(view, key)?;
+        } else if !view.is_dry_run() && view.leader_slot().is_none() {
+            watch.alarm = Some(view.inspect(key, |shard, key| shard.absences.watch(key.token))?);
+        } else if alarm.is_some() {
+            // A leader that reads an expired record replaces it by a tombstone.
+            let buffered = view.is_in_batch().then_some(view.batch.last_read.0);
+            watch.tombstone = Some(view.tombstone_version(key)?).max(buffered);
+            watch.alarm = alarm.cloned();
+        }
+        Ok(watch)
     }
 
-    /// Returns true if the key is unmodified. Does not load its value.
+    /// Returns true if its alarm is set.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.alarm.as_ref().is_some_and(Alarm::is_set)
+    }
+
+    /// Returns true if the key is unmodified. Loads only the root of a collection with another version.
     pub(crate) fn is_unchanged(&self, view: &mut View, key: Key<'_>) -> Result<bool> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= view.now());
         // The version of an earlier write in the same write set is provisional.
-        Ok(!view.has_written(key) && view.version_of(key)? == self.version && !has_expired)
+        let is_written = view.has_written(key);
+        let is_same = match (view.version_of(key)?, self.version) {
+            (None, None) => match self.tombstone {
+                _ if is_written => false,
+                Some(watched) => view.tombstone_version(key)? <= watched,
+                None => true,
+            },
+            (Some(current), Some(watched)) if current == watched && !is_written => true,
+            (Some(_), Some(watched)) if self.may_be_maintained => {
+                view.peek(key)?.is_some_and(|it| {
+                    is_maintained(it.value_type, it.value) && content_version(it) == watched
+                })
+            }
+            _ => false,
+        };
+        Ok(is_same && !has_expired && !self.is_broken())
     }
 }
 

@@ -17,7 +17,7 @@ use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 use super::events::Event;
-use crate::root::type_name;
+use crate::root::{is_maintained, type_name};
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
 /// early.
@@ -58,8 +58,16 @@ impl Timers {
 pub(crate) struct Write {
     pub(crate) key: Vec<u8>,
     pub(crate) is_deletion: bool,
-    /// True if it has added a consumer to a group of the stream.
-    pub(crate) adds_consumer: bool,
+    pub(crate) detail: Option<Detail>,
+}
+
+/// What the event of a write depends on, and neither its request nor its reply shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// It has added a consumer to a group of the stream.
+    NewConsumer,
+    /// It has not applied the expiry among its options.
+    KeptExpiry,
 }
 
 /// The pending invalidations of a core, shared by its shards and its router.
@@ -112,21 +120,21 @@ impl ChangedKeys {
         if let Some(writes) = &mut *self.writes.borrow_mut()
             && !is_hidden(mutation.key)
         {
-            let mut adds_consumer = false;
+            let mut detail = None;
             while let Some(last) = writes.pop_if(|it| it.key == mutation.key || is_hidden(&it.key))
             {
-                adds_consumer |= last.adds_consumer;
+                detail = detail.or(last.detail);
             }
             let (key, is_deletion) = (mutation.key.to_vec(), mutation.value.is_none());
-            writes.push(Write { key, is_deletion, adds_consumer });
+            writes.push(Write { key, is_deletion, detail });
         }
     }
 
-    /// Reports that the next write adds a consumer. A hidden key stands in until its key is known.
-    pub(crate) fn on_new_consumer(&self) {
+    /// Reports a detail of the next write. A hidden key stands in until its key is known.
+    pub(crate) fn on_detail(&self, detail: Detail) {
         if let Some(writes) = &mut *self.writes.borrow_mut() {
             let key = gridkv_cluster::model::token::hidden::PREFIX.to_vec();
-            writes.push(Write { key, is_deletion: false, adds_consumer: true });
+            writes.push(Write { key, is_deletion: false, detail: Some(detail) });
         }
     }
 
@@ -168,6 +176,11 @@ impl ChangedKeys {
         }
         let (key, writer) = match *event {
             StoreEvent::Applied(_, mutation) if is_hidden(mutation.key) => return,
+            StoreEvent::Applied(_, it)
+                if is_maintained(it.value_type, it.value.unwrap_or_default()) =>
+            {
+                return;
+            }
             StoreEvent::Applied(_, mutation) => (mutation.key, self.noloop_client.get()),
             // If an expired key was read, its timer sends the invalidation.
             StoreEvent::Removed { key: None, .. }

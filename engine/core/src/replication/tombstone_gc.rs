@@ -1,12 +1,46 @@
 //! Tombstone garbage collection. Removes tombstones once all members agree that no older write can
 //! still arrive. See [`gridkv_cluster::topology::gc`].
+//!
+//! A watch of an absent key compares tombstones. While one is open, its core does not raise the floor that
+//! it reports, so that every later tombstone is kept.
+
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use gridkv_cluster::topology::gc::{GcReport, GcState};
+use gridkv_cluster::wire::VERSION_WATCHES;
 use gridkv_cluster::{Instant, Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
 use super::{Replication, ReplicationOutput};
 use crate::shard::Shards;
+use crate::shard::indexes::absences::{Alarm, Trigger};
+
+/// A watch delays garbage collection for at most this long, and is then broken.
+const WATCH_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// The watches of absent keys that are open on a core, by the report that they follow.
+#[derive(Debug, Default)]
+struct OpenWatches {
+    /// The floor of the latest report, and the watches since then.
+    latest: (Timestamp, Trigger),
+    /// The same for earlier reports, each with the time of the next report.
+    earlier: VecDeque<(Timestamp, Trigger, Instant)>,
+}
+
+impl OpenWatches {
+    /// Returns the floor to report instead of `floor`.
+    fn limit(&mut self, now: Instant, floor: Timestamp) -> Timestamp {
+        let (previous, trigger) = std::mem::take(&mut self.latest);
+        self.earlier.push_back((previous, trigger, now));
+        self.earlier.retain(|it| it.1.alarm().is_some());
+        let expired_count = self.earlier.partition_point(|it| now > it.2 + WATCH_TIME_MAX);
+        self.earlier.drain(..expired_count).for_each(|it| it.1.pull());
+        // All writes up to `floor` have arrived, so later watches need none of their tombstones.
+        self.latest.0 = floor;
+        self.earlier.front().map_or(floor, |it| it.0.min(floor))
+    }
+}
 
 /// Maximum number of entries examined per event loop iteration.
 const ENTRIES_PER_ITERATION: usize = 512;
@@ -25,9 +59,17 @@ pub(super) struct TombstoneGc {
     /// A report to send once the logs are durable up to these positions. The repairs made by
     /// anti-entropy must survive a crash.
     pending_report: Option<(GcReport, Vec<LogPosition>)>,
+    watches: OpenWatches,
 }
 
 impl Replication {
+    /// Keeps the tombstones of all later writes while the alarm exists, or until it is set. Returns `None`
+    /// if some members cannot compare tombstones.
+    pub fn keep_tombstones(&mut self) -> Option<Alarm> {
+        let is_supported = self.state.as_ref()?.topology.version >= VERSION_WATCHES;
+        is_supported.then(|| self.tombstone_gc.watches.latest.1.arm())
+    }
+
     /// Starts a tombstone scan once per round. Even if the version has not increased, older records
     /// may have expired since the last scan.
     pub(super) fn start_tombstone_gc(&mut self, now: Now, shards: &Shards, agreed: &GcState) {
@@ -81,11 +123,35 @@ impl Replication {
         {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();
+            let floor = self.tombstone_gc.watches.limit(now.at, floor);
             self.tombstone_gc.pending_report = Some((GcReport { round, floor, latest }, positions));
         }
     }
 
     pub(super) const fn is_gc_running(&self) -> bool {
         self.tombstone_gc.cursor.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_watch_holds_the_floor_for_a_while() {
+        let mut watches = OpenWatches::default();
+        let report = |watches: &mut OpenWatches, seconds| {
+            watches.limit(Instant::ZERO + Duration::from_secs(seconds), Timestamp(seconds)).0
+        };
+        assert_eq!(report(&mut watches, 1), 1);
+        let forgotten = watches.latest.1.arm();
+        assert_eq!(report(&mut watches, 500), 1);
+        let later = watches.latest.1.arm();
+        assert_eq!(report(&mut watches, 1_000), 1);
+        assert!(!forgotten.is_set());
+        assert_eq!(report(&mut watches, 1_200), 500);
+        assert!(forgotten.is_set() && !later.is_set());
+        drop(later);
+        assert_eq!(report(&mut watches, 1_300), 1_300);
     }
 }

@@ -46,6 +46,7 @@ pub use self::databases::DatabaseCounts;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 use self::indexes::Indexes;
+use self::indexes::absences::Absences;
 use self::indexes::large_keys::LargeKeys;
 pub use self::key::Key;
 use self::owners::Owners;
@@ -92,11 +93,14 @@ pub struct Shard {
     budget: WorkBudget,
     pub(crate) owners: Rc<Owners>,
     large_keys: Rc<RefCell<LargeKeys>>,
+    pub(crate) absences: Rc<Absences>,
     pauses: durability::Pauses,
     head_bytes: Vec<u8>,
     markers: markers::Markers,
     /// The cut of the cluster's latest flush.
     pub(crate) flushed_at: Timestamp,
+    /// False while the cluster may have members that cannot read a root with a content version.
+    pub(crate) has_content_versions: bool,
     /// True if the store has a write-ahead log and may keep values on disk. Otherwise the
     /// log-related fields below are unused.
     pub(crate) has_log: bool,
@@ -190,7 +194,9 @@ impl Shard {
             budget,
             owners: Rc::default(),
             large_keys: Rc::default(),
+            absences: Rc::default(),
             flushed_at: Timestamp::ZERO,
+            has_content_versions: true,
             pauses: durability::Pauses::default(),
             head_bytes: Vec::new(),
             markers: markers::Markers::new(sequencer),
@@ -259,6 +265,7 @@ impl Shard {
     /// Removes values that had expired by `cutoff`.
     pub(crate) fn collect_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
         self.sweep_indexes();
+        self.absences.on_tick();
         self.replica.store_mut().collect_expired(budget, cutoff)
     }
 

@@ -55,7 +55,7 @@ macro_rules! open_as {
 open_as!(List: read = read_collection, update = update_collection, replace = replace_collection);
 open_as!(Set: read = read_collection, update = update_collection, replace = replace_collection);
 open_as!(SortedSet: read = read_collection, update = update_collection, replace = replace_collection);
-open_as!(Stream: read = read_collection, update = update_collection);
+open_as!(Stream: read = read_collection, update = update_collection, maintain = maintain_collection);
 
 /// An encoded key or value. Those of typical size need no allocation.
 type Buffer = SmallVec<[u8; 256]>;
@@ -126,6 +126,7 @@ pub fn write_as(
         ValueType::Collection => {
             view.check_sizes(key, &[])?;
             let mut value = value.to_vec();
+            crate::root::set_content_version(&mut value, None);
             let expires_at = crate::root::record_expiry(&mut value, expires_at);
             let root = mutation(key.bytes, Some(&value));
             view.apply(key.token, root.with_expiry(expires_at))

@@ -13,10 +13,12 @@ use gridkv_core::exec::job::Access;
 use gridkv_core::exec::transaction::{Transaction, Watch};
 use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::shard::{Key, Shards};
+use gridkv_core::shard::indexes::absences::Alarm;
+use gridkv_core::shard::{Key, Shards, View};
 
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
+use crate::runtime::state::CoreState;
 use crate::telemetry::requests::slowlog::Summary;
 
 /// The requests that a client has queued since MULTI.
@@ -82,7 +84,8 @@ impl Watches {
 
 /// `MULTI`
 pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
-    if call.client.multi.is_some() {
+    if let Some(multi) = &mut call.client.multi {
+        multi.is_aborted = true;
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
     let memory = call.state.accounts_for(&call.client.user).charge();
@@ -126,7 +129,12 @@ pub(crate) async fn watch(call: TaskCall) -> Result {
     let was_incomplete = std::mem::replace(&mut watches.0.borrow_mut().is_incomplete, true);
     new_keys.iter().try_for_each(|key| watches.reserve(key, accounts))?;
     let handle = call.handle.with_consistency(Level::Linearizable);
-    let captured = capture(&handle, new_keys.into_iter().cloned().collect()).await?;
+    let mut alarm = None;
+    if handle.is_replicated() {
+        let keep = |state: &mut CoreState| state.core.replication.as_mut()?.keep_tombstones();
+        alarm = handle.caller().on_core(call.core, keep).await?;
+    }
+    let captured = capture(&handle, new_keys.into_iter().cloned().collect(), alarm).await?;
     watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
     watches.0.borrow_mut().is_incomplete = was_incomplete;
     call.reply_ok();
@@ -135,7 +143,11 @@ pub(crate) async fn watch(call: TaskCall) -> Result {
 
 /// Captures the current state of the keys. Keys in memory are read on all cores in parallel, and
 /// the others one at a time, so that the request loads at most one value at once.
-async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Error> {
+async fn capture(
+    handle: &Handle,
+    keys: Vec<Vec<u8>>,
+    alarm: Option<Alarm>,
+) -> Result<Vec<Watch>, Error> {
     let (mut watches, mut remaining) = (Vec::with_capacity(keys.len()), Vec::new());
     let mut by_core: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
     for key in keys {
@@ -156,7 +168,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
                 if shard.store().shard.is_on_disk(key) {
                     on_disk.push(bytes.clone());
                 } else {
-                    captured.push(Watch::capture(shard, key)?);
+                    captured.push(Watch::capture(shard, key, None)?);
                 }
             }
             Ok((captured, on_disk))
@@ -169,9 +181,10 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
         remaining.extend(on_disk);
     }
     for key in remaining {
-        let watch =
-            handle.on_owner(Access::Read, key, |shard, key| Watch::capture(shard, shard.key(key)));
-        watches.push(watch.await?);
+        let alarm = alarm.clone();
+        let read =
+            move |view: &mut View, key: &[u8]| Watch::capture(view, view.key(key), alarm.as_ref());
+        watches.push(handle.on_owner(Access::Read, key, read).await?);
     }
     Ok(watches)
 }

@@ -226,7 +226,7 @@ impl Connection {
         for key in keys {
             let (token, name) = (token_of(key.as_bytes()), key.clone());
             let (job, job_result) = job::retryable(move |shards| {
-                Watch::capture(shards.by_token(token), Key { bytes: name.as_bytes(), token })
+                Watch::capture(shards.by_token(token), Key { bytes: name.as_bytes(), token }, None)
             });
             let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
             watches.push(watch);
@@ -234,10 +234,6 @@ impl Connection {
         let reply = self.atomic(&format!("MGET {}", keys.join(" "))).await;
         let Some(lists) = parse_lists(&reply) else { return };
         assert_eq!(watches.len(), lists.len());
-        // `WATCH` does not detect a key that is created and then deleted again.
-        if !watches.iter().map(|it| it.version.is_none()).eq(lists.iter().map(Vec::is_empty)) {
-            return;
-        }
         let number = self.begin(keys, Action::Append);
         let text = |list: &List| {
             list.iter().chain([&number]).map(|it| format!("{it},")).collect::<String>()

@@ -58,7 +58,7 @@ fn parse_group_options(args: &[&[u8]]) -> Result<(bool, Option<u64>)> {
 /// `XGROUP CREATE key group id | $ [MKSTREAM] [ENTRIESREAD count]`
 pub(crate) fn create(call: &mut KeyCall<'_, '_>) -> Result {
     let (creates_stream, read_count) = parse_group_options(call.args)?;
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         if !creates_stream {
             require_stream(stream)?;
         }
@@ -74,7 +74,7 @@ pub(crate) fn create(call: &mut KeyCall<'_, '_>) -> Result {
 /// `XGROUP SETID key group id | $ [ENTRIESREAD count]`
 pub(crate) fn set_id(call: &mut KeyCall<'_, '_>) -> Result {
     let (_, read_count) = parse_group_options(call.args)?;
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         let group = subcommand_group(stream, call.args)?;
         let last_id = match call.args[4] {
             b"$" => stream.state()?.last_id,
@@ -89,7 +89,7 @@ pub(crate) fn set_id(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `XGROUP DESTROY key group`
 pub(crate) fn destroy(call: &mut KeyCall<'_, '_>) -> Result {
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         require_stream(stream)?;
         call.reply.integer(stream.remove_group(call.args[3])?.into());
         Ok(())
@@ -98,7 +98,7 @@ pub(crate) fn destroy(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `XGROUP CREATECONSUMER key group consumer`
 pub(crate) fn create_consumer(call: &mut KeyCall<'_, '_>) -> Result {
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         let group = subcommand_group(stream, call.args)?;
         call.reply.integer(stream.consumer(group, call.args[4])?.is_none().into());
         stream.ensure_consumer(group, call.args[4])?;
@@ -108,7 +108,7 @@ pub(crate) fn create_consumer(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `XGROUP DELCONSUMER key group consumer`
 pub(crate) fn delete_consumer(call: &mut KeyCall<'_, '_>) -> Result {
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         let group = subcommand_group(stream, call.args)?;
         call.reply.count(stream.remove_consumer(group, call.args[4])?);
         Ok(())
@@ -117,7 +117,7 @@ pub(crate) fn delete_consumer(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `XACK key group id [id ...]`
 pub(crate) fn acknowledge(call: &mut KeyCall<'_, '_>) -> Result {
-    let count = Stream::update(call.view, call.key, |stream| {
+    let count = Stream::maintain(call.view, call.key, |stream| {
         let Some(group) = stream.group(call.args[2])? else { return Ok(0) };
         count_changes(&parse_ids(&call.args[3..])?, |id| stream.acknowledge(group, id))
     })?;
@@ -229,7 +229,7 @@ impl Claim {
 /// [FORCE] [JUSTID] [LASTID id]`
 pub(crate) fn claim(call: &mut KeyCall<'_, '_>) -> Result {
     let args = call.args;
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         let (group, mut claim) = (command_group(stream, args)?, Claim::new(args)?);
         let ids: Vec<_> = args[5..].iter().map_while(|arg| parse_id(arg).ok()).collect();
         claim.parse_options(Options(&args[5 + ids.len()..]), stream.now())?;
@@ -252,7 +252,7 @@ pub(crate) fn claim_idle(call: &mut KeyCall<'_, '_>) -> Result {
         }
         ensure((1..1 << 59).contains(&count), "COUNT must be > 0")?;
     }
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         let (group, depth) = (command_group(stream, args)?, CLAIM_SCAN_FACTOR * count);
         let pending = stream.list_pending(group.serial, first..=StreamId::MAX, depth + 1)?;
         let mut ids = pending.iter().map(|it| it.id);

@@ -176,7 +176,7 @@ pub(crate) fn read(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
             }
             reply.bulk(name_of(name));
             let (view, key) = locate(scope, name);
-            let open = if read.group.is_some() { Stream::update } else { Stream::read };
+            let open = if read.group.is_some() { Stream::maintain } else { Stream::read };
             match open(view, key, |it: &mut Stream<'_, '_>| {
                 read.read_one(it, (name, id), &mut quota, reply)
             })? {

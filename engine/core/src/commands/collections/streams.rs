@@ -266,7 +266,7 @@ pub(crate) fn set_id(call: &mut KeyCall<'_, '_>) -> Result {
         }
         check_above(deleted_id, "the provided max_deleted_entry_id")?;
     }
-    Stream::update(call.view, call.key, |stream| {
+    Stream::maintain(call.view, call.key, |stream| {
         ensure(stream.exists(), "no such key")?;
         let mut state = stream.state()?;
         check_above(state.deleted_id_max, "current max_deleted_entry_id")?;

@@ -8,6 +8,7 @@
 //! - The names cover all expiring keys, and possibly some that no longer exist, because a flush reports
 //!   no keys. An incremental sweep removes the stale names.
 
+pub mod absences;
 pub mod large_keys;
 
 use std::cell::{RefCell, RefMut};
@@ -95,7 +96,9 @@ impl Shard {
     /// Passes the events of the store to the shard's own indexes, and then to `observer`.
     pub(super) fn observe(&mut self, observer: impl Fn(StoreEvent<'_>) + 'static) -> Reporting {
         let (owners, large_keys) = (Rc::clone(&self.owners), Rc::clone(&self.large_keys));
+        let absences = Rc::clone(&self.absences);
         self.replica.set_observer(Rc::new(move |event| {
+            absences.on_event(&event);
             owners.on_event(&event);
             large_keys.borrow_mut().on_event(&event);
             observer(event);

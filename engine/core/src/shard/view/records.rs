@@ -16,6 +16,7 @@ use crate::account::WorkBudget;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
+use crate::root::content_version;
 use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 
 /// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
@@ -112,6 +113,27 @@ impl View {
             return Ok(self.read_overlay(key, Usage::Version)?.map(|record| record.version));
         }
         self.store().version_of(key)
+    }
+
+    /// Returns the content version for a write that maintains `key`, or `None` if it can have none.
+    pub(crate) fn version_to_maintain(&mut self, key: Key<'_>) -> Result<Option<Version>> {
+        let is_supported = match &self.source {
+            Source::Store(store) => store.shard.has_content_versions,
+            Source::Copies(copies) => copies.has_content_versions,
+        };
+        Ok(self.peek(key)?.filter(|_| is_supported).map(content_version))
+    }
+
+    /// Returns the version of the deletion of an absent key in a cluster, or [`Version::ZERO`] if it has no
+    /// tombstone. The key must have been read.
+    pub(crate) fn tombstone_version(&mut self, key: Key<'_>) -> Result<Version> {
+        if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
+            return Ok(dry_run.version);
+        }
+        let (bytes, token) = (key.bytes.to_vec(), key.token);
+        self.query(token, None, move |store| {
+            store.stored_version(Key { bytes: &bytes, token }).map_err(|_| Error::Busy)
+        })
     }
 
     /// Assigns a version to a mutation and applies it.

@@ -80,6 +80,7 @@ pub(crate) struct Copies {
     pub(super) home: Token,
     pub(super) now: WallTime,
     pub(super) flushed_at: Timestamp,
+    pub(super) has_content_versions: bool,
     /// Orders the writes. They get their versions when they are committed.
     pub(super) clock: HybridClock,
 }
@@ -103,6 +104,7 @@ impl View {
             home: shard.range.first(),
             now: shard.now,
             flushed_at: shard.flushed_at,
+            has_content_versions: shard.has_content_versions,
             clock: HybridClock::new(NodeId(0), Timestamp::ZERO, DRIFT_MAX),
         });
         let mut view = match self

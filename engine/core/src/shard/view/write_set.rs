@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 use hashbrown::HashTable;
@@ -23,6 +24,7 @@ use crate::account::Quota;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
+use crate::root::{is_maintained, set_content_version};
 use crate::shard::{Key, Role};
 
 /// A transaction may always hold this many bytes of values.
@@ -392,6 +394,21 @@ impl View {
         matches!(&self.overlay, Some(Overlay::WriteSet(writes)) if writes.contains(key))
     }
 
+    /// Returns the value to write if maintenance replaces a buffered change. The store will see only the later
+    /// write, which must therefore count as a change.
+    #[inline]
+    fn without_content_version(&self, token: Token, mutation: &Mutation<'_>) -> Option<Vec<u8>> {
+        let root = mutation.value.filter(|it| is_maintained(mutation.value_type, it))?;
+        let Some(Overlay::WriteSet(writes)) = &self.overlay else { return None };
+        let earlier = writes.read(Key { bytes: mutation.key, token })?;
+        if is_hidden(mutation.key) || is_maintained(earlier.value_type, earlier.value) {
+            return None;
+        }
+        let mut root = root.to_vec();
+        set_content_version(&mut root, None);
+        Some(root).filter(|it| !is_maintained(mutation.value_type, it))
+    }
+
     /// Returns the keys with tokens from `from` up to `end` that the open transaction has written,
     /// and whether they have values.
     pub(crate) fn written_keys(&mut self, from: Token, end: Option<Token>) -> Vec<(Vec<u8>, bool)> {
@@ -429,6 +446,9 @@ impl View {
 
     /// Adds a write to the open write set.
     pub(crate) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+        if let Some(root) = self.without_content_version(token, mutation) {
+            return self.stage(token, &Mutation { value: Some(&root), ..*mutation });
+        }
         self.changed_keys.on_write(mutation);
         if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
             && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES

@@ -197,6 +197,8 @@ impl Collection<'_> {
     /// Replaces the value at `rank`, which must exist.
     pub fn set_at(&mut self, tree: usize, rank: u64, value: &[u8]) -> Result<()> {
         self.seek_rank(tree, rank)?;
+        // An equal value counts as a write too, and so breaks a watch.
+        self.pager.is_changed = true;
         self.replace_value(value)
     }
 

@@ -3,13 +3,14 @@
 use std::cell::RefCell;
 
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Timestamp, Token, ValueType, WallTime};
+use gridkv_cluster::{Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use super::Collection;
 use super::pager::{PAGE_WORK, PageSource, Pager};
 use crate::account::Quota;
 use crate::error::{Error, Result};
+use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
 use crate::shard::view::kept_pages::KeptPages;
 use crate::shard::view::pages::mutation;
@@ -38,6 +39,8 @@ pub(crate) enum Mode {
     Update,
     /// An update that also opens a sorted set whose import is incomplete.
     Build,
+    /// An update that keeps the [content version](crate::root::content_version).
+    Maintain,
     Replace,
 }
 
@@ -57,7 +60,7 @@ impl PageSource for View {
     }
 
     fn on_new_consumer(&self) {
-        self.changed_keys().on_new_consumer();
+        self.changed_keys().on_detail(Detail::NewConsumer);
     }
 
     fn kept_pages(&mut self) -> Option<&mut KeptPages> {
@@ -118,6 +121,17 @@ pub fn update_collection<T, E: From<Error>>(
     work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
 ) -> Result<T, E> {
     with_collection(view, key, kind, Mode::Update, work)
+}
+
+/// Like [`update_collection`], for changes that break no watch and invalidate no client-side cache.
+#[inline]
+pub(crate) fn maintain_collection<T, E: From<Error>>(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    with_collection(view, key, kind, Mode::Maintain, work)
 }
 
 /// Like [`update_collection`], but starts with an empty collection without an expiry,
@@ -183,9 +197,12 @@ pub(crate) fn with_collection<T, E: From<Error>>(
         let result = work(&mut collection)?;
         let expires_at = collection.expires_at;
         let must_write = mode == Mode::Replace
-            || (matches!(mode, Mode::Update | Mode::Build) && buffers.pager.is_changed);
+            || (matches!(mode, Mode::Update | Mode::Build | Mode::Maintain)
+                && buffers.pager.is_changed);
         if must_write {
-            write_collection(view, key, kind, expires_at, &mut buffers)?;
+            let content_version =
+                if mode == Mode::Maintain { view.version_to_maintain(key)? } else { None };
+            write_collection(view, key, kind, expires_at, content_version, &mut buffers)?;
             view.on_final_write();
         }
         view.kept_pages().into_iter().for_each(|it| buffers.pager.keep(it, must_write));
@@ -210,7 +227,7 @@ fn open_collection<'a>(
 ) -> Result<Collection<'a>> {
     let root = match mode {
         Mode::Read => view.read_any(key)?,
-        Mode::Peek | Mode::Update | Mode::Build => view.peek(key)?,
+        Mode::Peek | Mode::Update | Mode::Build | Mode::Maintain => view.peek(key)?,
         // The read also keeps this from becoming a plain write in a cluster.
         Mode::Replace => view.contains(key).map(|_| None)?,
     };
@@ -241,6 +258,7 @@ fn write_collection(
     key: Key<'_>,
     kind: Kind,
     expires_at: Option<WallTime>,
+    content_version: Option<Version>,
     Buffers { pager, root, owner }: &mut Buffers,
 ) -> Result<()> {
     view.check_sizes(key, &[])?;
@@ -249,6 +267,9 @@ fn write_collection(
         assign_id(view, key, &mut pager.paging)?;
     }
     pager.encode_root(kind, root);
+    if content_version.is_some() {
+        crate::root::set_content_version(root, content_version);
+    }
     let expires_at = crate::root::record_expiry(root, expires_at);
     if expires_at.is_some_and(|at| at <= view.now()) || (pager.is_empty(kind) && !has_pages) {
         return view.remove(key).map(drop);

@@ -5,7 +5,7 @@ use gridkv_cluster::model::token::hidden::is_owner;
 use gridkv_cluster::{Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
-use super::open::update_collection;
+use super::open::maintain_collection;
 use crate::error::Result;
 use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
 use crate::shard::{Key, Role, Store, View};
@@ -90,7 +90,7 @@ pub(crate) fn delete_orphans(
         };
         let expires_at = key_expiry(root.value, root.expires_at);
         let is_complete = view.with_role(Role::Consumer, |view| {
-            update_collection(view, key, kind, |collection| {
+            maintain_collection(view, key, kind, |collection| {
                 collection.expires_at = expires_at;
                 collection.free_detached(STEP_PAGE_COUNT as usize)
             })

@@ -19,7 +19,7 @@ use super::node::{Node, intact, short};
 use crate::account::Quota;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
-use crate::root::{DETACHED, Kind, Link, PageKey, Paging, take};
+use crate::root::{CONTENT_VERSION_BYTES, DETACHED, Kind, Link, MAINTAINED, PageKey, Paging, take};
 use crate::shard::view::kept_pages::KeptPages;
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
@@ -248,6 +248,9 @@ impl Pager {
             self.meta.extend_from_slice(root.split_off(..usize::from(len))?);
         }
         let [present] = take(root)?;
+        if present & MAINTAINED != 0 {
+            *root = root.split_last_chunk::<CONTENT_VERSION_BYTES>()?.0;
+        }
         if present & DETACHED != 0 {
             self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
         }
