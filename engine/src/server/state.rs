@@ -13,8 +13,11 @@ use gridkv_core::commands::acl::denied::Denial;
 use gridkv_core::commands::databases::{innermost, is_anchor, unqualify};
 use gridkv_core::commands::monitor::attached_lines;
 use gridkv_core::commands::scripts::cache::ScriptCache;
+use gridkv_core::commands::table::by_full_name;
 use gridkv_core::commands::table::lookup;
+use gridkv_core::exec::statistics::{self, Count};
 use gridkv_core::exec::{Command, Flag, Run};
+use gridkv_core::pubsub::Entry;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::shard::indexes::large_keys::LARGE_BYTES_MIN;
@@ -349,16 +352,38 @@ impl ServerState {
     /// reply itself.
     pub(crate) fn publish_attached<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
-        if !entries.is_empty() {
-            self.report_script_entries(entries);
+        if !entries.is_empty() && self.report_entries(entries) {
             self.routing.router.publish_all(&mut Publisher::default(), entries);
         }
         reply
     }
 
-    /// Logs the denials among the entries that were attached to a reply, and shows its commands to the
-    /// monitors.
-    pub(crate) fn report_script_entries(&self, entries: &[u8]) {
+    /// Adds the statistics among the entries that were attached to a reply, logs its denials, and shows its
+    /// commands to the monitors. Returns false if there is nothing to publish.
+    pub(crate) fn report_entries(&mut self, entries: &[u8]) -> bool {
+        let mut has_others = false;
+        for entry in Entry::decode_all(entries) {
+            has_others |= !statistics::read(entry, |count| self.add_count(count));
+        }
+        if has_others {
+            self.report_script_entries(entries);
+        }
+        has_others
+    }
+
+    fn add_count(&mut self, count: Count<'_>) {
+        match count {
+            Count::Command { name, call_count, failure_count } => {
+                // A member with a later release may know further commands.
+                if let Some(command) = by_full_name(name) {
+                    self.recorder.requests.count_nested(command, call_count, failure_count);
+                }
+            }
+            Count::Errors(code, count) => self.counters.errors.count_nested(code, count),
+        }
+    }
+
+    fn report_script_entries(&self, entries: &[u8]) {
         self.show(attached_lines(entries));
         for (user, denial) in Denial::decode_all(entries) {
             let (log, user) = (&self.shared.users.acl_log, User::new(&user));

@@ -190,6 +190,8 @@ pub enum Flag {
     FindsKeys,
     /// It runs in the driver, except as part of a transaction. See [`listing`](crate::commands::listing).
     ListsKeys,
+    /// It deletes all keys of a database, or of all databases.
+    Flushes,
     /// It can replace its key without reading it.
     BlindWrite,
     /// It runs at once between `MULTI` and `EXEC`, instead of being queued.
@@ -314,6 +316,12 @@ impl Command {
     /// script. Other commands run on the client's core.
     pub const fn runs_in_transaction(&self) -> bool {
         matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::MultiKey(_) | Run::Publish(_))
+    }
+
+    /// Returns true if the command uses all keys outside the executor. The requests of a transaction before
+    /// and after it then commit separately.
+    pub fn divides_transaction(&self) -> bool {
+        matches!(self.run, Run::Task) && (self.has(Flag::Flushes) || self.has(Flag::ListsKeys))
     }
 
     /// Returns true if the command publishes or subscribes, and so needs channel permissions.

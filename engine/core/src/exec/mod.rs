@@ -18,6 +18,7 @@ mod per_key;
 pub mod request;
 pub(crate) mod requests;
 pub mod scope;
+pub mod statistics;
 pub(crate) mod task;
 pub mod transaction;
 

@@ -83,7 +83,10 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
                 if matches!(grouping, Grouping::Merged) {
                     ending = commit_or_abort(command, args.as_ref(), scope, protocol, out)?;
                 } else {
+                    let start = out.len();
                     run_request(command, args.as_ref(), scope, protocol, out)?;
+                    scope.statistics.on_queued_reply(command, &out[start..]);
+                    scope.statistics.flush(&mut scope.published);
                 }
                 started_at.into_iter().for_each(|at| scope.budget().add_since(at));
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
+use super::statistics::Statistics;
 use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
 use crate::account::WorkBudget;
 use crate::account::working_memory::{self, MemoryUse};
@@ -72,6 +73,8 @@ pub struct TxnScope<'s> {
     denials: Vec<u8>,
     /// The same for the commands of the script, if a monitor wants them.
     pub(crate) monitor_lines: Vec<u8>,
+    /// The counts of the running script or request. They survive its failure too.
+    pub(crate) statistics: Statistics,
     /// True if the request comes from another node, which has a monitor.
     pub(crate) has_remote_monitor: bool,
 }
@@ -89,6 +92,7 @@ impl<'s> TxnScope<'s> {
             published: Vec::new(),
             denials: Vec::new(),
             monitor_lines: Vec::new(),
+            statistics: Statistics::default(),
             has_remote_monitor: false,
         }
     }
@@ -190,6 +194,17 @@ impl<'s> TxnScope<'s> {
             self.permissions?.log_denial(command, args, &mut self.denials);
         }
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
+    }
+
+    /// Attaches the reports of a script that has ended with `reply`, or drops them if it must run again.
+    fn end_script(&mut self, reply: Option<&[u8]>) {
+        let denials = std::mem::take(&mut self.denials);
+        let lines = std::mem::take(&mut self.monitor_lines);
+        let Some(reply) = reply else { return self.statistics = Statistics::default() };
+        self.published.extend(denials);
+        self.published.extend(lines);
+        self.statistics.on_script_end(reply);
+        self.statistics.flush(&mut self.published);
     }
 
     /// Runs `work` atomically. If it fails, its writes and messages are rolled back.
@@ -297,18 +312,14 @@ pub(crate) fn run_request(
                 scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
             }
             scope.script = outer_script;
-            if command.is_script() {
-                let denials = std::mem::take(&mut scope.denials);
-                let lines = std::mem::take(&mut scope.monitor_lines);
-                if result != Err(Failure::Store(Error::Busy)) {
-                    scope.published.extend(denials);
-                    scope.published.extend(lines);
-                }
-            }
-            if let Err(failure) = result {
+            let ending = result.map(|()| Ending::Completed).or_else(|failure| {
                 out.truncate(start_len);
-                return scope.fail(failure, Reply::new(out, protocol));
+                scope.fail(failure, Reply::new(out, protocol))
+            });
+            if command.is_script() {
+                scope.end_script(ending.is_ok().then(|| &out[start_len..]));
             }
+            return ending;
         }
         Run::Publish(kind) => match scope.publish(kind, args[1], args[2]) {
             Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),

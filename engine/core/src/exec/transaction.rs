@@ -10,7 +10,7 @@ use super::effects::Effects;
 use super::job::Access;
 use super::requests::{Grouping, Request, run_requests};
 use super::scope::{PermissionCheck, Reach, TxnScope};
-use super::{Command, Flag, Run};
+use super::{Command, Flag};
 use crate::error::Result;
 use crate::pubsub::published;
 use crate::resp::Protocol;
@@ -284,10 +284,15 @@ impl Transaction {
         self.requests[index].reply.as_deref()
     }
 
-    /// Returns true if the transaction can run atomically, which requires that no command takes
-    /// several steps.
-    pub fn is_atomic(&self) -> bool {
-        self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
+    /// Returns true if the executor can run all requests. Otherwise the transaction is
+    /// [split](crate::transaction::split).
+    pub fn is_executable(&self) -> bool {
+        self.requests.iter().all(|it| it.reply.is_some() || it.command.runs_in_transaction())
+    }
+
+    /// Returns true if a request [divides](Command::divides_transaction) the transaction.
+    pub fn is_divided(&self) -> bool {
+        self.requests.iter().any(|it| it.reply.is_none() && it.command.divides_transaction())
     }
 
     /// Returns the keys that the transaction uses or watches, possibly with duplicates.

@@ -148,7 +148,9 @@ impl Pair {
     fn receive(&mut self, slot: ReplyPosition, bytes: &[u8]) {
         let reply = &mut self.replies[slot.sequence as usize];
         assert_eq!(reply, "", "a request has one reply");
-        *reply = String::from_utf8_lossy(bytes).trim_end().replace("\r\n", " ");
+        *reply = String::from_utf8_lossy(crate::pubsub::published::detach(bytes).0)
+            .trim_end()
+            .replace("\r\n", " ");
     }
 
     fn drain_outputs(&mut self) {

@@ -1,8 +1,9 @@
-//! Runs a transaction that cannot be atomic as a whole in *parts*, each of which is atomic.
+//! Runs a transaction that the executor cannot run as a whole in *parts*, each of which is atomic.
 //!
-//! In a cluster, the commands of each slot form one part. `MGET`, `MSET`, `DEL` and the like are
-//! first cut into one *piece* per key. A command that takes several steps, such as `DBSIZE`, is a
-//! part of its own, and divides the transaction into *stages*.
+//! On a node and in one slot, the commands on keys form one part. Otherwise the commands of each slot form
+//! one, and `MGET`, `MSET`, `DEL` and the like are first cut into one *piece* per key. Every other command,
+//! such as `SELECT` or `INFO`, is a part of its own that follows the commit. Only `FLUSHALL`, `FLUSHDB`
+//! and the listings of a sharded cluster divide the transaction into *stages*.
 //!
 //! Parts run concurrently, in as few rounds as the [write order](crate::machine::write_order) allows:
 //!
@@ -12,7 +13,7 @@
 //! | up to eight | those that both write data and announce, in the order of their commands |
 //! | next | the other announcements |
 //! | next | publications |
-//! | last | the command that ends the stage |
+//! | last | the commands without keys, one at a time |
 //!
 //! # Invariants
 //!
@@ -45,7 +46,7 @@ use crate::resp::{Reply, scan_reply};
 const MIXED_ROUND_COUNT: usize = 8;
 const ANNOUNCEMENT_ROUND: usize = MIXED_ROUND_COUNT + 1;
 const PUBLICATION_ROUND: usize = ANNOUNCEMENT_ROUND + 1;
-const TASK_ROUND: usize = PUBLICATION_ROUND + 1;
+const KEYLESS_ROUND: usize = PUBLICATION_ROUND + 1;
 
 /// Messages beyond this many bytes are published early instead of in order.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
@@ -76,6 +77,13 @@ pub fn check_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> R
         return Err(Failure::CrossSlot);
     }
     Ok(())
+}
+
+/// Returns true if all commands on keys commit together.
+pub fn is_isolated(transaction: &Transaction, cluster: Option<&TokenKey>) -> bool {
+    let is_one_slot =
+        |it| transaction.keys().next().is_none() || routing_key(it, transaction.keys()).is_some();
+    !transaction.is_divided() && cluster.is_none_or(is_one_slot)
 }
 
 fn spans_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
@@ -120,6 +128,13 @@ struct Part {
     pieces: Pieces,
 }
 
+impl Part {
+    /// Returns true if the part waits for all earlier ones.
+    const fn is_serial(&self) -> bool {
+        self.round % (KEYLESS_ROUND + 1) == KEYLESS_ROUND
+    }
+}
+
 /// The parts in flight, by what their replies may contain.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InFlight {
@@ -149,13 +164,19 @@ pub struct Split {
     /// The entries that were attached to replies, by their part's first script and its number.
     messages: BTreeMap<(Option<usize>, usize), Vec<u8>>,
     message_bytes: usize,
+    /// True if there is at most one atomic part.
+    is_isolated: bool,
+    /// The reply of that part if it has not committed, which is then the whole reply.
+    abort_reply: Option<Vec<u8>>,
 }
 
 impl Split {
-    /// Plans the parts of a transaction, in `O(n log n)` time for `n` keys. It must watch no key, and
-    /// in a `cluster`, all its requests must pass [`check_slots`].
+    /// Plans the parts of a transaction, in `O(n log n)` time for `n` keys. It may watch keys only if it
+    /// [`is_isolated`]. In a `cluster`, all its requests must pass [`check_slots`].
     pub fn new(transaction: &Transaction, cluster: Option<&TokenKey>) -> Self {
-        assert!(transaction.watches.is_empty(), "watches need an atomic transaction");
+        let is_isolated = is_isolated(transaction, cluster);
+        assert!(is_isolated || transaction.watches.is_empty(), "watches need isolation");
+        let cluster = cluster.filter(|_| !is_isolated);
         let mut split = Self {
             pieces: transaction.empty_like(transaction.is_multi),
             requests: Vec::with_capacity(transaction.request_count()),
@@ -167,16 +188,27 @@ impl Split {
             keeps_replies: true,
             messages: BTreeMap::new(),
             message_bytes: 0,
+            is_isolated,
+            abort_reply: None,
         };
+        split.pieces.watches.clone_from(&transaction.watches);
         (0..transaction.request_count()).for_each(|it| split.cut(transaction, it, cluster));
         let (count, mut start) = (split.pieces.request_count(), 0);
         while start < count {
-            let is_task = |it: &usize| matches!(split.pieces.command(*it).run, Run::Task);
-            let end = (start..count).find(is_task).map_or(count, |it| it + 1);
+            let divides = |it: &usize| {
+                split.pieces.reply(*it).is_none() && split.pieces.command(*it).divides_transaction()
+            };
+            let end = (start..count).find(divides).map_or(count, |it| it + 1);
             split.plan_stage(start..end, cluster);
             start = end;
         }
-        split.parts.sort_by_key(|it| (it.round, it.kind));
+        if !transaction.watches.is_empty()
+            && split.parts.iter().all(|it| it.kind != PartKind::Atomic)
+        {
+            split.parts.push(Part { round: 0, kind: PartKind::Atomic, pieces: Pieces::new() });
+        }
+        // The sort is stable, so the commands without keys stay in order.
+        split.parts.sort_by_key(|it| (it.round, (!it.is_serial()).then_some(it.kind)));
         split
     }
 
@@ -210,7 +242,7 @@ impl Split {
 
     /// Groups consecutive pieces into parts, and assigns their rounds.
     fn plan_stage(&mut self, stage: Range<usize>, cluster: Option<&TokenKey>) {
-        let (all, base) = (&self.pieces, stage.start * (TASK_ROUND + 1));
+        let (all, base) = (&self.pieces, stage.start * (KEYLESS_ROUND + 1));
         // The error of a plain request does not say whether it should abort later rounds.
         let may_be_plain = cluster.is_some() && stage.end == all.request_count();
         let has_rounds = may_be_plain && all.effects().announces();
@@ -218,9 +250,9 @@ impl Split {
         for piece in stage.filter(|it| all.reply(*it).is_none()) {
             let (command, args) = (all.command(piece), all.args(piece));
             let (round, kind) = match command.run {
-                Run::Task => (TASK_ROUND, PartKind::Task),
+                Run::Task => (KEYLESS_ROUND, PartKind::Task),
                 Run::Publish(_) if cluster.is_some() => (PUBLICATION_ROUND, PartKind::Session),
-                _ if !command.runs_in_transaction() => (0, PartKind::Session),
+                _ if !command.runs_in_transaction() => (KEYLESS_ROUND, PartKind::Session),
                 _ => {
                     let key = command.key_positions(&args).next().zip(cluster);
                     slots.entry(key.map(|(at, it)| it.slot(args[at]))).or_default().push(piece);
@@ -256,7 +288,9 @@ impl Split {
     pub fn poll(&mut self) -> Option<(usize, PartKind, Transaction)> {
         loop {
             let (number, part) = (self.next, self.parts.get(self.next)?);
-            if self.in_flight.part_count > 0 && self.parts[number - 1].round < part.round {
+            if self.in_flight.part_count > 0
+                && (part.is_serial() || self.parts[number - 1].round < part.round)
+            {
                 return None;
             }
             self.next += 1;
@@ -266,6 +300,9 @@ impl Split {
             }
             let kind = part.kind;
             let mut transaction = self.pieces.empty_like(kind == PartKind::Atomic);
+            if kind == PartKind::Atomic {
+                transaction.watches = std::mem::take(&mut self.pieces.watches);
+            }
             for &piece in &part.pieces {
                 let all = &self.pieces;
                 transaction.push(all.command(piece), all.original_command(piece), &all.args(piece));
@@ -281,7 +318,7 @@ impl Split {
             _ if self.is_complete() || self.message_bytes > MESSAGE_BYTES_MAX => usize::MAX,
             Some(part)
                 if self.in_flight.part_count == 0
-                    && part.round % (TASK_ROUND + 1) >= PUBLICATION_ROUND =>
+                    && part.round % (KEYLESS_ROUND + 1) >= PUBLICATION_ROUND =>
             {
                 part.pieces[0]
             }
@@ -323,15 +360,21 @@ impl Split {
             self.message_bytes += entries.len();
         }
         // A plain request on one of several keys has only a fragment of a reply.
-        let converted = match (outcome, kind, self.pieces.command(pieces[0]).run) {
+        let converted = match (outcome, kind, pieces.first().map(|it| self.pieces.command(*it).run))
+        {
             (PartOutcome::Failed, ..) => Some(encode_error(text(bytes))),
             (PartOutcome::Count(counts), ..) => Some(format!(":{}\r\n", u8::from(counts)).into()),
-            (_, PartKind::Key, Run::PerKey(KeyOp::Set)) => Some(b"+OK\r\n".to_vec()),
-            (_, PartKind::Key, Run::PerKey(_)) => Some([b"*1\r\n", bytes].concat()),
+            (_, PartKind::Key, Some(Run::PerKey(KeyOp::Set))) => Some(b"+OK\r\n".to_vec()),
+            (_, PartKind::Key, Some(Run::PerKey(_))) => Some([b"*1\r\n", bytes].concat()),
             _ => None,
         };
         let reply = converted.as_deref().unwrap_or(bytes);
+        let has_committed = reply.starts_with(b"*") && !reply.starts_with(b"*-");
         match (kind, error_message(reply)) {
+            (PartKind::Atomic, _) if self.is_isolated && !has_committed => {
+                self.failed_round = Some(round);
+                self.abort_reply = Some(reply.to_vec());
+            }
             (PartKind::Atomic, None) => return self.set_replies(number, elements(reply)),
             (PartKind::Atomic, Some(_)) => self.failed_round = Some(round),
             (_, Some(error)) if OUTAGE_CODES.iter().any(|it| error.starts_with(it)) => {
@@ -352,6 +395,12 @@ impl Split {
                 self.pieces.set_reply(*piece, reply.to_vec());
             }
         }
+    }
+
+    /// Returns the command of the part `number`, unless the executor counts the failures of that part.
+    pub fn plain_command(&self, number: usize) -> Option<&'static Command> {
+        let part = &self.parts[number];
+        (part.kind != PartKind::Atomic).then(|| self.pieces.command(part.pieces[0]))
     }
 
     /// Returns the parts that have started and are not complete.
@@ -379,7 +428,9 @@ impl Split {
     pub fn into_reply(self) -> Vec<u8> {
         assert!(self.is_complete(), "a part has not replied");
         let mut out = Vec::with_capacity(self.reply_bytes + 16);
-        if self.keeps_replies {
+        if let Some(reply) = self.abort_reply.as_ref().filter(|_| self.keeps_replies) {
+            out.extend_from_slice(reply);
+        } else if self.keeps_replies {
             let reply = &mut Reply::new(&mut out, self.pieces.protocol);
             if self.pieces.is_multi {
                 reply.array(self.requests.len());
@@ -533,6 +584,16 @@ mod tests {
         assert_eq!(plan("MSETEX 2 a 1 b 2 EX 9"), ["MSETEX 1 a 1 EX 9 | MSETEX 1 b 2 EX 9"]);
         assert_eq!(plan("INCR a; DBSIZE; INCR a; DECR a"), ["INCR a", "DBSIZE", "INCR a; DECR a"]);
         assert_eq!(plan("LPUSH a 1; EXPIRE a 9; LPUSH b 1; EXPIRE b 9").len(), 1);
+    }
+
+    #[test]
+    fn commands_without_keys_follow_the_commit() {
+        assert_eq!(
+            plan("INFO; INCR {a}; SELECT 0; PUBLISH c m; INFO all; INCR a"),
+            ["INCR {a}; PUBLISH c m; INCR a", "INFO", "SELECT 0", "INFO all"]
+        );
+        let (rounds, reply) = run("INCR a; SELECT 1", |_| (PartOutcome::Reply, "*-1|"));
+        assert_eq!((&rounds[..], &reply[..]), (&["INCR a".to_owned()][..], "*-1|"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use gridkv_core::machine::QueueLengths;
 use gridkv_core::replies::CompletedReply;
 use gridkv_core::reply_to::PartOutcome;
 
+use super::split::count_failure;
 use super::{Phase, Session, WINDOW_BYTES, WINDOW_MAX};
 use crate::server::blocked_state::{ATTEMPT, FIRST_PART};
 use crate::server::state::ServerState;
@@ -50,7 +51,7 @@ impl Session {
             return;
         }
         if let Some(completed) = self.replies.deliver(sequence, part, bytes) {
-            if part == PartOutcome::Failed {
+            if part == PartOutcome::Failed || bytes.starts_with(b"-") {
                 state.recorder.requests.count_failure(&completed.0);
             }
             self.complete(state, sequence, completed);
@@ -79,7 +80,9 @@ impl Session {
         if must_move {
             split.discard_replies();
         }
-        split.on_reply((sequence - FIRST_PART) as usize, part, bytes);
+        let number = (sequence - FIRST_PART) as usize;
+        count_failure(state, split, number, part == PartOutcome::Failed || bytes.starts_with(b"-"));
+        split.on_reply(number, part, bytes);
     }
 
     /// Delivers a value that another core has passed by reference.

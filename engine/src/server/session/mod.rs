@@ -578,13 +578,14 @@ impl Session {
     ) {
         self.client.record_command(command, arguments);
         state.counters.database_commands[self.client.database.index()] += 1;
-        let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
+        let (bytes_before, errors_before) =
+            (self.replies.len(), state.counters.errors.reply_count());
         match qualified {
             Ok(()) => self.check_and_admit(state, (command, token), arguments, request_bytes),
             Err(failure) => self.reject(state, &failure),
         }
         let reply_bytes = self.replies.len().saturating_sub(bytes_before);
-        let has_failed = state.counters.errors.total > errors_before;
+        let has_failed = state.counters.errors.reply_count() > errors_before;
         state.log_if_large(RequestSizes { request_bytes, reply_bytes }, arguments, &self.client);
         let requests = &mut state.recorder.requests;
         requests.end(request_bytes, reply_bytes, has_failed);

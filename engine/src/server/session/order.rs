@@ -92,7 +92,7 @@ impl Session {
         let tokens: Vec<_> =
             match (self.client.multi.as_ref().map(|it| &it.transaction), command.run) {
                 _ if self.writes.is_empty() || state.is_replicated() => return false,
-                (Some(queued), Run::Exec) if !queued.is_atomic() => vec![None],
+                (Some(queued), Run::Exec) if !queued.is_executable() => vec![None],
                 (Some(queued), Run::Exec) if queued.effects().announces() => {
                     queued.keys().map(&token).collect()
                 }
@@ -176,7 +176,9 @@ impl Session {
     }
 
     pub(super) fn publish_entries(&mut self, state: &mut ServerState, entries: &[u8]) {
-        state.report_script_entries(entries);
+        if !state.report_entries(entries) {
+            return;
+        }
         // Keyspace events alone stay in order with those of plain requests, which never wait.
         let has_messages = || messages(entries).any(|(kind, ..)| kind != TopicKind::Events);
         if !state.is_replicated() && has_messages() && self.must_hold_messages(state) {

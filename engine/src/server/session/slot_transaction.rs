@@ -29,7 +29,7 @@ pub(super) fn leader_key<'t>(
     state: &ServerState,
     transaction: &'t Transaction,
 ) -> Option<&'t [u8]> {
-    routing_key(state.token_key(), transaction.keys()).filter(|_| transaction.is_atomic())
+    routing_key(state.token_key(), transaction.keys()).filter(|_| transaction.is_executable())
 }
 
 fn may_publish(command: &Command) -> bool {

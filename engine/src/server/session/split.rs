@@ -12,8 +12,20 @@ use crate::server::blocked_state::FIRST_PART;
 use crate::server::held_state::RunningSplit;
 use crate::server::state::ServerState;
 
+/// Counts the command of a part as failed, unless the executor has done so.
+pub(super) fn count_failure(
+    state: &mut ServerState,
+    split: &Split,
+    number: usize,
+    has_failed: bool,
+) {
+    if let Some(command) = split.plain_command(number).filter(|_| has_failed) {
+        state.recorder.requests.count_nested(command, 0, 1);
+    }
+}
+
 impl Session {
-    /// Starts a transaction that spans several slots of a cluster or contains a multi-step command.
+    /// Starts a transaction that the executor cannot run as a whole.
     pub(super) fn run_split(&mut self, state: &mut ServerState, mut transaction: Transaction) {
         (transaction.protocol, transaction.permissions) =
             (self.client.protocol, self.permissions());
@@ -54,6 +66,7 @@ impl Session {
             {
                 split.on_reply(number, PartOutcome::Failed, failure.to_string().as_bytes());
             } else if let Some(reply) = self.start_part(state, number, kind, part) {
+                count_failure(state, split, number, reply.starts_with(b"-"));
                 split.on_reply(number, PartOutcome::Reply, &reply);
                 self.publish_collected(state, split);
             }

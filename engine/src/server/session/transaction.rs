@@ -1,7 +1,6 @@
 //! Queues requests between MULTI and EXEC, and runs transactions.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_core::commands::databases::parse_database;
@@ -17,7 +16,7 @@ use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::transaction::split::check_slots;
+use gridkv_core::transaction::split::{check_slots, is_isolated};
 use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
@@ -28,9 +27,6 @@ use crate::server::commands::transactions::may_be_queued;
 use crate::server::state::ServerState;
 use crate::telemetry::requests::Family;
 
-/// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
-/// millisecond.
-const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 /// Memory charged for a queued request in addition to its arguments.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 /// Stands for a script that is not cached, in a transaction.
@@ -119,10 +115,8 @@ impl Session {
         args: &[&[u8]],
     ) {
         if command.has(Flag::Watches) {
-            // This error does not abort the transaction.
-            return self.reply(|reply| reply.error("ERR WATCH inside MULTI is not allowed"));
+            return self.reject(state, &Failure::text("ERR WATCH inside MULTI is not allowed"));
         }
-
         if !may_be_queued(command) || (state.is_replicated() && command.has(Flag::ChangesUsers)) {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
@@ -138,6 +132,11 @@ impl Session {
             state.scripts.add(&state.shared.scripts, args[2]);
         }
         let is_listing = command.has(Flag::ListsKeys) && self.can_isolate_listing(state);
+        if command.divides_transaction() && !is_listing && !self.client.watches.is_empty() {
+            let name = command.name.to_ascii_uppercase();
+            let text = format!("ERR {name} is not atomic here, so it cannot follow WATCH");
+            return self.reject(state, &Failure::text(text));
+        }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
         if !multi.is_aborted {
@@ -179,17 +178,6 @@ impl Session {
         multi.transaction.watches = self.client.watches.take();
         if multi.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return self.reject(state, &Failure::text(text));
-        }
-        // Keyless requests run before the watched keys are checked.
-        let mut commands =
-            (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
-        let is_admin = |it: &Command| it.has(Flag::Admin) || it.has(Flag::FlushesScripts);
-        if !multi.transaction.watches.is_empty()
-            && (multi.database != self.client.database || commands.any(is_admin))
-        {
-            let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with \
-                        administrative commands or a change of database";
             return self.reject(state, &Failure::text(text));
         }
         if !self.client.user.has_all_permissions() {
@@ -321,16 +309,14 @@ impl Session {
         if state.is_replicated()
             && let Some(key) = leader_key(state, &transaction).map(<[u8]>::to_vec)
         {
-            self.run_keyless(state, &mut transaction);
             return self.run_at_leader(state, transaction, &key, None);
         }
         // Any node can answer a request without keys.
         let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();
-        if needs_replicas || !transaction.is_atomic() {
-            return self.run_non_atomic(state, transaction);
+        if needs_replicas || !transaction.is_executable() {
+            return self.run_in_parts(state, transaction);
         }
         transaction.permissions = self.permissions();
-        self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
         self.record_affinity(state, transaction.keys().next());
         let reply_position = self.reply_position(self.replies.next_sequence());
@@ -341,30 +327,6 @@ impl Session {
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);
         self.complete_with_messages(state, reply_start, hold);
-    }
-
-    /// Runs the keyless requests of a transaction within one event loop iteration. If they exceed
-    /// their CPU time budget, all other requests get an error instead of running.
-    fn run_keyless(&mut self, state: &mut ServerState, transaction: &mut Transaction) {
-        let mut deadline = None;
-        for index in 0..transaction.request_count() {
-            let command = transaction.command(index);
-            let is_keyless = command.keys.first == 0 && !command.runs_in_transaction();
-            if !is_keyless || transaction.reply(index).is_some() {
-                continue;
-            }
-            // Reading this clock is a system call, which costs more than a fast request.
-            if !command.has(Flag::Fast) {
-                let cpu_used = state.core.budget().clock().cpu_time();
-                if cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX) {
-                    return transaction.reject_remaining(
-                        "EXECABORT not run: the keyless commands of this transaction take too long",
-                    );
-                }
-            }
-            let reply = self.run_queued_keyless(state, command, &transaction.args(index));
-            transaction.set_reply(index, reply);
-        }
     }
 
     /// Runs a request of a transaction that needs neither keys nor a task, and returns its reply.
@@ -386,24 +348,20 @@ impl Session {
         self.replies.buffer().split_off(reply_start)
     }
 
-    /// Runs a transaction in parts, because it spans several slots of a cluster or contains a
-    /// multi-step command. Refuses it if the client relies on its isolation.
-    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: Transaction) {
-        let failure = if !transaction.watches.is_empty() && !transaction.is_atomic() {
-            Failure::text(
-                "ERR WATCH cannot be used in a transaction with multi-step commands, such as \
-                 DBSIZE, KEYS, SCAN or INFO",
-            )
-        } else if !transaction.watches.is_empty() {
-            Failure::CrossSlot
-        } else if transaction.is_multi() && state.settings.cluster.is_multi_strict {
-            Failure::text(
-                "ERR a transaction over several slots is not isolated, so --multi strict rejects it",
-            )
-        } else {
+    /// Runs a transaction in parts, because it spans several slots of a cluster or has requests that the
+    /// executor cannot run. Refuses it if it is not isolated, and the client relies on that.
+    fn run_in_parts(&mut self, state: &mut ServerState, transaction: Transaction) {
+        if !is_isolated(&transaction, state.cluster_key()) {
+            if !transaction.watches.is_empty() {
+                return self.reject(state, &Failure::CrossSlot.for_exec());
+            }
+            if transaction.is_multi() && state.settings.cluster.is_multi_strict {
+                let text = "ERR a transaction over several slots is not isolated, so --multi strict \
+                            rejects it";
+                return self.reject(state, &Failure::text(text).for_exec());
+            }
             state.counters.unisolated += u64::from(transaction.is_multi());
-            return self.run_split(state, transaction);
-        };
-        self.reject(state, &failure.for_exec());
+        }
+        self.run_split(state, transaction);
     }
 }

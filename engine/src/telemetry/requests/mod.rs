@@ -168,18 +168,22 @@ pub(crate) struct CommandLatency {
     pub(crate) nanos: u64,
     /// Number of requests that failed. A request that runs in parts counts if its last part fails.
     pub(crate) failed_count: u64,
+    /// Number of calls by scripts. They have no latency of their own.
+    pub(crate) script_call_count: u64,
 }
 
 impl CommandLatency {
     fn new() -> Self {
         let histogram = Histogram::new_with_bounds(NANOS_MIN, NANOS_MAX, DIGITS);
-        Self { histogram: histogram.expect("the bounds are in order"), nanos: 0, failed_count: 0 }
+        let histogram = histogram.expect("the bounds are in order");
+        Self { histogram, nanos: 0, failed_count: 0, script_call_count: 0 }
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
         self.histogram.add(&other.histogram).expect("histograms share their bounds");
         self.nanos += other.nanos;
         self.failed_count += other.failed_count;
+        self.script_call_count += other.script_call_count;
     }
 
     fn record(&mut self, elapsed: Duration, count: u64) {
@@ -335,6 +339,13 @@ impl Requests {
         if let Some(series) = start.series {
             self.latency(series).failed_count += 1;
         }
+    }
+
+    /// Counts the calls and the failures of a command within a script or transaction.
+    pub(crate) fn count_nested(&mut self, command: &Command, call_count: u32, failure_count: u32) {
+        let latency = self.latency(Series::new(command, None));
+        latency.script_call_count += u64::from(call_count);
+        latency.failed_count += u64::from(failure_count);
     }
 
     /// Records the sizes of a request that succeeded immediately. Together with [`Requests::count`],

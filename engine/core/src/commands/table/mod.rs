@@ -168,6 +168,11 @@ fn find_subcommand(container: &Command, subcommand: Option<&[u8]>) -> Option<&'s
     })
 }
 
+/// Returns the command or subcommand with exactly this name, as in `xgroup|create`.
+pub fn by_full_name(name: &[u8]) -> Option<&'static Command> {
+    find(name).or_else(|| ALL.iter().find(|it| it.name.as_bytes() == name))
+}
+
 /// Returns all commands and subcommands, sorted by name.
 pub fn all() -> &'static [Command] {
     ALL

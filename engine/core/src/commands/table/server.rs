@@ -168,10 +168,10 @@ pub(super) const ROWS: &[Command] = &[
         "Runs a read-only function atomically.").with_keys(LATE_COUNTED_KEYS, READS)
         .with_flag(Flag::CallsFunction).with_flag(Flag::NeedsCatalog),
     command("flushall", -1, WRITE, "server", "1.0.0", Run::Task,
-        "Removes all keys.").with_categories(categories::DANGEROUS_KEYSPACE)
+        "Removes all keys.").with_flag(Flag::Flushes).with_categories(categories::DANGEROUS_KEYSPACE)
         .with_flag(Flag::Audited),
     command("flushdb", -1, WRITE, "server", "1.0.0", Run::Task,
-        "Removes all keys of the selected database.").with_categories(categories::DANGEROUS_KEYSPACE)
+        "Removes all keys of the selected database.").with_flag(Flag::Flushes).with_categories(categories::DANGEROUS_KEYSPACE)
         .with_flag(Flag::Audited),
     command("function", -2, WRITE, "scripting", "7.0.0", Run::Container,
         "A container for function commands."),

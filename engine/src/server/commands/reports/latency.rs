@@ -244,9 +244,9 @@ pub(crate) async fn log_reset(call: TaskCall) -> Result {
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 pub(crate) fn write_command_stats(report: &mut String, request_stats: &RequestStats) {
     for (command, latency) in request_stats.commands() {
-        let (name, calls) = (command.name, latency.histogram.len());
+        let (name, calls) = (command.name, latency.histogram.len() + latency.script_call_count);
         let micros = latency.nanos / 1_000;
-        let average = latency.nanos as f64 / 1_000.0 / calls.max(1) as f64;
+        let average = latency.nanos as f64 / 1_000.0 / latency.histogram.len().max(1) as f64;
         // Writing to a `String` cannot fail.
         let _ = write!(
             report,

@@ -74,11 +74,16 @@ impl<'a, 's> CommandRunner<'a, 's> {
         Self { scope, keys, database, flags, time: None, key_buffer: Vec::new() }
     }
 
-    fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
+    fn run(
+        &mut self,
+        command: Option<&'static Command>,
+        args: &[&[u8]],
+        protocol: Protocol,
+        out: &mut Vec<u8>,
+    ) -> Result {
         if args.is_empty() {
             return Err(Failure::text("ERR Please specify at least one argument for this call"));
         }
-        let command = lookup(args).filter(|command| !command.has(Flag::Internal));
         let command =
             command.ok_or_else(|| Failure::text("ERR Unknown command called from script"))?;
         if !command.accepts_arity(args.len()) {
@@ -169,10 +174,12 @@ impl Host for CommandRunner<'_, '_> {
     fn call(&mut self, args: &[&[u8]], context: &Context, out: &mut Vec<u8>) -> mlua::Result<()> {
         let protocol = context.protocol.get();
         out.clear();
-        if let Err(failure) = self.run(args, protocol, out) {
+        let command = lookup(args).filter(|command| !command.has(Flag::Internal));
+        if let Err(failure) = self.run(command, args, protocol, out) {
             out.clear();
             self.scope.fail(failure, Reply::new(out, protocol)).map_err(|_| context.suspend())?;
         }
+        self.scope.statistics.on_script_call(command, out);
         context.check_cpu_time()?;
         if self.scope.view.check_write_set().is_err() {
             return Err(context.abort(MEMORY_EXCEEDED));
