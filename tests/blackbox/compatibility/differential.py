@@ -151,18 +151,6 @@ def is_far(words):
     return is_timed and any(word.isascii() and word.isdigit() and int(word) >= bound for word in words)
 
 
-def is_back(difference):
-    """Returns whether a watched key was absent both at its WATCH and at the last MULTI."""
-    before = difference.before
-    end = max(at for at, words in enumerate(before) if words == ["MULTI"])
-    watches = [(at, key) for at, words in enumerate(before) if words[0] == "WATCH" for key in words[1:]]
-
-    def is_absent(at, key):
-        return difference.valkey.run([*before[:at], ["DISCARD"], ["EXISTS", key]], "2")[-1] == 0
-
-    return any(is_absent(at, key) and is_absent(end, key) for at, key in watches)
-
-
 def is_exotic(difference):
     """Returns whether Valkey's sum overflows a double, or the value may contain an `x`."""
     return math.isinf(float(difference.theirs)) or any("x" in words for words in difference.before)
@@ -262,17 +250,11 @@ KNOWN = {
             for source in sources_of(it)
         )
     ),
-    "WATCH within MULTI does not abort the transaction, as in Redis 8.": (
-        lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
-    ),
     "EXEC with arguments is refused like any command, and does not end the transaction.": (
         lambda it: it.ours == "ERR wrong number of arguments for 'exec' command"
     ),
-    "WATCH cannot be combined with commands over all keys, which take several steps.": (
-        lambda it: type(it.ours) is Error and "multi-step commands" in it.ours
-    ),
-    "WATCH compares versions: it does not notice a key that was absent, then created, then deleted again.": (
-        lambda it: it.words == ["EXEC"] and type(it.ours) is list and it.theirs in ("_", "*-1") and is_back(it)
+    "A flush is not atomic with the rest of its transaction, so it cannot follow WATCH.": (
+        lambda it: type(it.ours) is Error and "cannot follow WATCH" in it.ours
     ),
     "Valkey's BITFIELD saturates a SET of the smallest integer to the field's largest number.": (
         lambda it: any({"BITFIELD", "SAT", "SET", str(-(2**63))} <= set(words) for words in [*it.before, it.words])
@@ -385,7 +367,7 @@ def draw_cases(seed, is_cluster):
 
 def as_script(words, protocol, is_cluster=False):
     """Wraps a command in a script, unless scripts cannot send it."""
-    if re.fullmatch("EVAL|FCALL.*|FUNCTION|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
+    if re.fullmatch("EVAL|FCALL.*|FUNCTION|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
         return words
     script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
     keys = words[:20]

@@ -1,6 +1,7 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
 pub mod transactions;
+pub mod watches;
 
 use std::time::Duration;
 
@@ -310,7 +311,8 @@ pub fn check_limits_abort(client: &mut Client) {
     }
     assert_contains(&error_text(&client.call(&caught)), &["max_value", "request_memory"]);
     // These run in parts.
-    client.exec(&[excessive[1], &["CLIENT", "UNPAUSE"], &["DEL", "{t}source"]]);
+    let reply = client.try_exec(&[excessive[1], &["CLIENT", "UNPAUSE"], &["DEL", "{t}source"]]);
+    assert_contains(&error_text(&reply), &["EXECABORT "]);
     client.try_exec(&[&["SETRANGE", "job", "100000000", "x"], &["RPUSH", "queue", "job"]]);
     check_replies(client, "LLEN queue => 0; MGET {t}count {t}source => - kept");
     client.exec(&[&["INCR", "{t}source"], &["DEL", "{t}source"]]);

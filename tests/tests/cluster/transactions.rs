@@ -2,7 +2,9 @@
 //! change in separate steps, and the replies never claim otherwise.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::{check_databases, check_limits_abort, check_script_endings};
+use gridkv_tests::checks::{
+    check_databases, check_limits_abort, check_replies, check_script_endings, watches,
+};
 use gridkv_tests::client::{
     Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
 };
@@ -104,6 +106,35 @@ fn only_writes_abort_a_watch() {
         clients[0].call_ok(&["SET", &key, "2"]);
         assert_eq!(clients[1].exec(&[]), None);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn watch_notices_exactly_the_changes() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    for (database, node) in [(0, 0), (0, 1), (1, 2)] {
+        let [mut watcher, mut other] = [node, 1].map(|it| cluster.members[it].connect());
+        check_replies(&mut other, &format!("SELECT {database}; FLUSHDB"));
+        watcher.cmd_ok(&format!("SELECT {database}"));
+        watches::check_absent_keys(&mut watcher, &mut other);
+        watches::check_unrelated_deletions(&mut watcher, &mut other);
+        watches::check_consumer_groups(&mut watcher, &mut other);
+    }
+}
+
+/// Each member's report of a round of garbage collection is an epoch.
+#[test]
+#[ignore = "slow"]
+fn watch_keeps_the_tombstone_of_its_key() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut broken, mut intact, mut other] = [0, 1, 2].map(|it| cluster.members[it].connect());
+    broken.cmd_ok("WATCH a");
+    intact.cmd_ok("WATCH b");
+    check_replies(&mut other, "SET a 1; DEL a => 1");
+    let epoch = cluster.members[0].metric("gridkv_cluster_epoch");
+    cluster.members[0].wait_for_metric("gridkv_cluster_epoch", epoch + 3 * 6);
+    assert_eq!([broken.exec(&[]), intact.exec(&[])], [None, Some(Vec::new())]);
+    wait_for("the tombstone is collected", || cluster.members[0].metric("gridkv_tombstones") == 0);
 }
 
 #[test]
@@ -288,6 +319,7 @@ fn script_that_returns_an_error_keeps_writes() {
     let standalone = ServerProcess::start(&["--cores", "1"]);
     for mut client in cluster.connect_all().into_iter().chain([standalone.connect()]) {
         check_script_endings(&mut client);
-        assert_contains(&client.cmd_text("INFO errorstats"), &["errorstat_WRONGTYPE:count=6"]);
+        // Two of the scripts reply with this error, four times each.
+        assert_contains(&client.cmd_text("INFO errorstats"), &["errorstat_WRONGTYPE:count=8"]);
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::{check_limits_abort, check_watch_of_expiring_field};
+use gridkv_tests::checks::{check_limits_abort, check_watch_of_expiring_field, watches};
 use gridkv_tests::client::{
     bulk, encode, error_text, items, numbered_keys, ok, simple, text, variadic,
 };
@@ -365,6 +365,16 @@ fn reply_skip_mutes_one_whole_request() {
     for skipped in ["NOSUCH", "GRIDKV WITH quorum INCR a"] {
         client.send_raw(format!("CLIENT REPLY SKIP\r\n{skipped}\r\nECHO heard\r\n").as_bytes());
         assert_eq!(client.reply(), bulk("heard"), "{skipped}");
+    }
+}
+
+#[test]
+fn watch_notices_exactly_the_changes() {
+    for node in [Node::on_two_cores(), Node::cold()] {
+        let [mut watcher, mut other] = [(); 2].map(|()| node.connect());
+        watches::check_absent_keys(&mut watcher, &mut other);
+        watches::check_unrelated_deletions(&mut watcher, &mut other);
+        watches::check_consumer_groups(&mut watcher, &mut other);
     }
 }
 
