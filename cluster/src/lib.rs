@@ -10,6 +10,7 @@
 //! - [`quorum`]: coordinators and replicas for plain reads and writes
 //! - [`leader`]: consensus per slot, for read-modify-writes and transactions
 //! - [`anti_entropy`]: finds and repairs differences between replicas
+//! - [`barrier`]: counts the replicas that have a client's writes
 //! - [`catalog`]: the users and scripts that every member keeps
 //! - [`identity`]: node identity, trust and authentication
 //! - [`swim`]: [`Swim`](swim::Swim), the failure detector
@@ -28,6 +29,7 @@
 )]
 
 pub mod anti_entropy;
+pub mod barrier;
 pub mod catalog;
 #[cfg(test)]
 mod fuzz;

@@ -30,6 +30,17 @@ impl Instant {
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// Like [`Instant::saturating_since`], in whole microseconds.
+    pub const fn micros_since(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0) / 1_000
+    }
+
+    /// Returns the time that is `micros` microseconds earlier, or [`Instant::ZERO`].
+    #[must_use]
+    pub const fn minus_micros(self, micros: u64) -> Self {
+        Self(self.0.saturating_sub(micros.saturating_mul(1_000)))
+    }
 }
 
 impl Add<Duration> for Instant {

@@ -185,6 +185,15 @@ impl CatchUp {
         }
     }
 
+    /// Returns the peers that may lack an entry before `end`.
+    pub(super) fn peers_before(&self, end: u64) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter_map(move |(peer, progress)| {
+            let missed_since = progress.batch.and_then(|batch| batch.missed_since);
+            let first = progress.first_missed.into_iter().chain(missed_since).min()?;
+            (first < end).then_some(*peer)
+        })
+    }
+
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.peers.iter().filter_map(|(peer, progress)| {
             let first_missed = progress.first_missed?;

@@ -25,6 +25,7 @@
 //!   harmless.
 
 mod account;
+mod barrier_events;
 mod catch_up;
 mod coordinator;
 mod expiry;

@@ -97,6 +97,12 @@ impl UnconfirmedWrites {
         })
     }
 
+    /// Returns the peers that have not confirmed a write before the position `end` of the sync log.
+    pub(super) fn peers_before(&self, end: u64) -> impl Iterator<Item = NodeId> {
+        let is_earlier = move |write: &PendingAck| write.sequences.start < end;
+        self.peers.iter().filter(move |it| it.1.iter().any(is_earlier)).map(|(peer, _)| *peer)
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.peers.values().filter_map(VecDeque::front).map(|write| write.deadline).min()
     }

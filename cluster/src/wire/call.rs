@@ -7,6 +7,7 @@
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::Malformed;
+use super::barrier::{BarrierQuery, BarrierReport};
 use super::ports::PortAnnouncement;
 use crate::catalog::Delta;
 use crate::model::archive::read_owned;
@@ -48,6 +49,8 @@ pub enum Call {
     Export { from: u64, to: u64, budget: u32 },
     /// Return the sizes and loads of the node's databases, and its blocked clients.
     Usage,
+    /// Report the progress of a write barrier.
+    Barrier(Box<BarrierQuery>),
 }
 
 impl Call {
@@ -134,6 +137,8 @@ pub enum CallReply {
     Exported(Vec<ExportedKey>, Option<u64>),
     /// The reply to [`Call::Usage`].
     Usage(Box<Usage>),
+    /// The reply to [`Call::Barrier`].
+    Barrier(Box<BarrierReport>),
 }
 
 /// How a node's databases are used.

@@ -13,6 +13,7 @@
 //! | [`anti_entropy`] | anti-entropy requests and replies |
 //! | [`leader`](crate::leader) | the messages of slot leaders |
 //! | [`call`] | remote calls other than replication |
+//! | [`barrier`] | the calls of `WAIT` and `WAITAOF` |
 //! | [`ports`] | the client ports of a node |
 //! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
@@ -43,6 +44,7 @@
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 pub mod anti_entropy;
+pub mod barrier;
 pub mod call;
 pub mod frame;
 #[cfg(test)]
@@ -71,6 +73,9 @@ pub const VERSION_MISSED: u16 = 27;
 
 /// The first version in which collections have content versions, and a watch names the tombstone of its key.
 pub const VERSION_WATCHES: u16 = 27;
+
+/// The first version in which members answer the queries of write barriers.
+pub const VERSION_BARRIER: u16 = 27;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.

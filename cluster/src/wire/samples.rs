@@ -10,6 +10,7 @@ use std::num::NonZeroU8;
 
 use super::VERSION_MIN;
 use super::anti_entropy::{ComparisonReply, ComparisonRequest, RecordsWriter, Summary};
+use super::barrier::{BarrierQuery, BarrierReport, Merge};
 use super::call::{Call, CallReply, DatabaseUsage, Report, Usage};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
@@ -175,6 +176,24 @@ fn exports() -> Vec<Vec<u8>> {
     vec![call.encode(6), CallReply::Exported(vec![key], Some(7)).encode(6)]
 }
 
+fn barriers() -> Vec<Vec<u8>> {
+    let merges = vec![Merge { source: 4, age_us: 5, slots: vec![6] }];
+    let query = BarrierQuery { epoch: 1, age_us: 2, log_ends: vec![3], merges, needs_sync: true };
+    let report = BarrierReport {
+        log_ends: vec![1],
+        lagging: vec![2],
+        abandoned: vec![(3, 4)],
+        placement_age_us: 5,
+        leaders: vec![(6, 7)],
+        doubt_age_us: Some(8),
+        is_serving: true,
+        is_settled: false,
+        unmerged: vec![9],
+        is_synced: true,
+    };
+    vec![Call::Barrier(query.into()).encode(6), CallReply::Barrier(report.into()).encode(6)]
+}
+
 fn calls() -> Vec<Vec<u8>> {
     let calls = [
         Call::Scan { from: 1, to: 2, budget: 3 },
@@ -263,6 +282,7 @@ fn samples() -> String {
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
         ("scripts", vec![Call::KillScripts.encode(6)]),
         ("export", exports()),
+        ("barrier", barriers()),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

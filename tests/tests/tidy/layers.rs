@@ -14,7 +14,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         "cluster",
         &[
             "member leader",
-            "state anti_entropy swim",
+            "state anti_entropy barrier swim",
             "quorum",
             "topology",
             "identity",

@@ -281,6 +281,7 @@ impl<H: Host> SlotDriver<'_, H> {
         else {
             return;
         };
+        self.on_writes_committed(from, &group);
         if self.is_shared {
             return self.on_shared_done(from, count, results, slots);
         }
@@ -327,6 +328,15 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         if has_large_receipt || (is_reserved && self.work.origin.requests.is_empty()) {
             self.request_sync();
+        }
+    }
+
+    /// Tells write barriers whose sync log has the writes of a group that `from` has answered.
+    fn on_writes_committed(&mut self, from: NodeId, group: &SentGroup) {
+        if group.may_write {
+            // After a failover, any leader may have committed them.
+            let leader = (!group.is_in_doubt).then_some(from);
+            self.node.coordinator.on_writes_committed(self.now.at, leader);
         }
     }
 

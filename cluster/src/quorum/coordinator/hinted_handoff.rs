@@ -1,4 +1,5 @@
-//! The coordinator's side of catch-up: sends missed writes to peers, one batch at a time.
+//! The coordinator's side of catch-up: sends missed writes to peers, one batch at a time, and
+//! reports its progress to [write barriers](crate::barrier).
 
 use std::rc::Rc;
 
@@ -8,8 +9,9 @@ use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, OpId, request_id};
 use crate::model::NodeId;
 use crate::model::mutation;
-use crate::model::time::Now;
+use crate::model::time::{Instant, Now};
 use crate::quorum::catch_up::{BATCH_LEN_MAX, SliceEnd};
+use crate::wire::barrier::BarrierReport;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
 
 /// A slice of the sync log, read for a peer.
@@ -62,6 +64,9 @@ impl Coordinator {
                 entries.push((entry, slot.first(), set.epoch()));
             }
         }
+        if slice.lost_count > 0 {
+            self.barrier_events.on_abandoned(now.at, peer);
+        }
         let can_send = self.is_reachable(peer);
         let is_last = slice.is_last || slice.next >= end;
         let slice_end = SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last };
@@ -84,6 +89,22 @@ impl Coordinator {
             self.outputs.push_back(CoordinatorOutput::Send { to, token, request, mutation });
         }
         self.finish_event();
+    }
+
+    /// Records that `leader` has committed writes for this core, and so has them in its sync log. It is
+    /// `None` if their outcome was in doubt.
+    #[inline]
+    pub fn on_writes_committed(&mut self, now: Instant, leader: Option<NodeId>) {
+        self.barrier_events.on_committed(now, leader);
+    }
+
+    /// Reports on the sync log before the position `end`, or on all of it. The fields that concern the
+    /// local replicas have their defaults.
+    pub fn barrier_report(&self, now: Instant, end: Option<u64>) -> BarrierReport {
+        let end = end.unwrap_or(self.next_sequence);
+        let lagging = self.unconfirmed.peers_before(end).chain(self.catch_up.peers_before(end));
+        let lagging = lagging.map(|node| node.0).collect();
+        BarrierReport { log_ends: vec![end], lagging, ..self.barrier_events.report(now) }
     }
 
     /// Completes the delivery of one missed write, whether or not the peer confirmed it.

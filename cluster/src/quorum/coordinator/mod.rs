@@ -56,6 +56,7 @@ use self::skew::ClockSkew;
 pub use self::speculation::Speculation;
 pub use self::stats::Stats;
 use super::account::Account;
+use super::barrier_events::BarrierEvents;
 use super::catch_up::{CatchUp, PeerLag};
 use super::op::{ClientId, Level, OpError, OpId, OpKind, OpMeta, Outcome, Status};
 use super::pipelines::Pipelines;
@@ -179,6 +180,7 @@ pub struct Coordinator {
     pipelines: Pipelines,
     retries: RetryTimers,
     catch_up: CatchUp,
+    barrier_events: BarrierEvents,
     flow: Flow,
     skew: ClockSkew,
     clock_check: ClockCheck,
@@ -207,6 +209,7 @@ impl Coordinator {
             pipelines: Pipelines::default(),
             retries: RetryTimers::default(),
             catch_up: CatchUp::default(),
+            barrier_events: BarrierEvents::default(),
             flow: Flow::default(),
             skew: ClockSkew::default(),
             clock_check: ClockCheck::default(),
@@ -468,6 +471,9 @@ impl Coordinator {
                     use ReplyKind::{Preempted, Written};
                     // A preempted write is obsolete: anti-entropy delivers it if it is still needed.
                     let is_confirmed = matches!(reply.kind, Written { .. } | Preempted { .. });
+                    if matches!(reply.kind, Preempted { .. }) {
+                        self.barrier_events.on_abandoned(now.at, from);
+                    }
                     self.complete_hint(now, id, is_confirmed);
                 }
                 Some(_) => {}

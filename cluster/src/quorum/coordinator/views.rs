@@ -28,6 +28,11 @@ impl Coordinator {
         if let Some(local) = view.local {
             self.clock.set_node(local);
         }
+        let is_unchanged =
+            |old: &View| old.epoch() == view.epoch() || old.topology.slots == view.topology.slots;
+        if !previous.as_deref().is_some_and(is_unchanged) {
+            self.barrier_events.on_placement(now.at);
+        }
         if let Some(previous) = previous {
             assert!(previous.epoch() <= view.epoch(), "epochs never decrease");
             if previous.epoch() != view.epoch() {

@@ -13,6 +13,7 @@
 //! - `reads`: starts plain reads, speculatively if possible
 //! - `client_order`: keeps a client's requests in order across those paths
 //! - `slots`: drives slot leaders, their acceptors, and forwarding to them
+//! - `barrier`: answers the queries of `WAIT` and `WAITAOF`
 //! - `eviction`: deletes keys while a replica is above its memory limit
 //! - `flow`: applies backpressure, holds requests that have no majority, and reports slow links
 //! - `flush`: applies a cluster-wide flush to the local shards
@@ -34,6 +35,7 @@
 //! - A reply to a coordinator is sent only when the write-ahead log is durable up to the position
 //!   that the reply depends on. See [`gridkv_storage::replica`].
 
+mod barrier;
 mod client_order;
 mod commands;
 mod eviction;
