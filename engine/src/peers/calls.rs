@@ -72,6 +72,12 @@ pub(crate) struct Calls {
     incoming_count: usize,
 }
 
+/// Returns the number of calls in flight from which `call` is rejected. Clients can start any number of
+/// barriers, which must not crowd out the calls of the node itself.
+const fn count_max(call: &Call) -> usize {
+    if matches!(call, Call::Barrier(_)) { CALL_COUNT_MAX / 2 } else { CALL_COUNT_MAX }
+}
+
 /// Runs a call on a node, which may be this one. Fails with [`NO_REPLY`] if the node is
 /// not a member, the call times out, or too many calls are in flight.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
@@ -84,7 +90,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
     let start = move |host: &mut PeerHost| {
         let patience = quorum_timeout(host).unwrap_or_default();
         host.with_control(|control, context| {
-            if control.calls.pending.len() >= CALL_COUNT_MAX {
+            if control.calls.pending.len() >= count_max(&call) {
                 return;
             }
             control.calls.last_id += 1;
@@ -257,7 +263,7 @@ impl Control {
         let refusal = if context.links.node_of(link).is_none() {
             Some("the calling node is not a member of this cluster")
         } else {
-            (self.calls.incoming_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
+            (self.calls.incoming_count >= count_max(&call)).then_some("too many calls in flight")
         };
         if let Some(reason) = refusal {
             send_reply(context, link, id, &CallReply::Failed(reason.to_owned()));
@@ -270,7 +276,9 @@ impl Control {
         }
         self.calls.incoming_count += 1;
         let handle = Handle::for_command(context.node);
-        context.tasks.spawn_detached(Priority::Background, async move {
+        let is_urgent = matches!(call, Call::Barrier(_));
+        let priority = if is_urgent { Priority::Client } else { Priority::Background };
+        context.tasks.spawn_detached(priority, async move {
             let reply = serve(&handle, call).await;
             let finish = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
@@ -321,6 +329,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         Call::Usage => {
             super::status::usage::local_usage(handle).await.map(|it| CallReply::Usage(it.into()))
         }
+        Call::Barrier(query) => super::barrier::serve(handle, *query).await,
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
         Call::Ports(received) => {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))

@@ -26,6 +26,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod backup;
+pub(crate) mod barrier;
 pub(crate) mod calls;
 pub(crate) mod catalog;
 pub(crate) mod control;

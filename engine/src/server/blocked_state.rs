@@ -1,11 +1,13 @@
-//! The state of blocked clients, which `session::blocked` drives.
+//! The state of blocked clients, which `session::blocked` and `session::wait` drive.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use gridkv_core::account::ClientCharge;
 use gridkv_core::commands::blocking::BlockingCommand;
-use gridkv_core::pubsub::waiters::Ticket;
+use gridkv_core::commands::wait::WaitRequest;
+use gridkv_core::pubsub::directory::Directory;
+use gridkv_core::pubsub::waiters::{Interest, Ticket};
 use gridkv_net::ring::ConnectionId;
 
 use crate::telemetry::requests::RequestStart;
@@ -53,4 +55,21 @@ pub(super) struct Blocked {
     pub(super) users_version: u64,
     /// Accounts for the memory of a command that waits.
     pub(super) charge: ClientCharge,
+}
+
+/// A `WAIT` or `WAITAOF` whose task is running.
+pub(super) struct Waiting {
+    pub(super) request: WaitRequest,
+    pub(super) start: RequestStart,
+    pub(super) ticket: Ticket,
+    pub(super) is_muted: bool,
+    /// Ends the task, with an error or as if it had timed out. Dropping it does the latter.
+    pub(super) interrupt: Option<oneshot::Sender<Option<String>>>,
+}
+
+impl Waiting {
+    /// Stops counting the client as blocked.
+    pub(super) fn leave_queues(&self, directory: &Directory) {
+        directory.waiters().leave(self.ticket, &[], &Interest::List);
+    }
 }

@@ -49,3 +49,4 @@ mod transactions;
 mod transports;
 mod upgrades;
 mod uploads;
+mod wait;

@@ -40,6 +40,7 @@ mod suspension;
 mod tls;
 mod transactions;
 mod users;
+mod wait;
 mod waiting;
 mod write_order;
 

@@ -42,3 +42,5 @@ pub mod strings;
 pub mod table;
 #[cfg(feature = "commands")]
 pub mod unsupported;
+#[cfg(feature = "commands")]
+pub mod wait;

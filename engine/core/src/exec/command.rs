@@ -401,10 +401,14 @@ impl Command {
     }
 
     /// Returns true if the command may reach other cores by a different path than earlier requests
-    /// did.
+    /// did, or waits for their writes.
     #[inline]
     pub fn may_overtake(&self) -> bool {
-        !matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::Session | Run::Container)
+        match self.run {
+            Run::Key(_) | Run::PerKey(_) | Run::Container => false,
+            Run::Session => self.has(Flag::Blocking),
+            _ => true,
+        }
     }
 
     /// Returns the keys of a request.

@@ -65,7 +65,8 @@ impl Shard {
         self.durable
     }
 
-    pub(crate) fn has_log(&self) -> bool {
+    /// Returns true if the store has a write-ahead log.
+    pub fn has_log(&self) -> bool {
         self.has_log
     }
 

@@ -115,8 +115,17 @@ impl Handle {
     /// Cancel safe: the next call reports the errors that this one would have reported.
     pub async fn sync(&self) -> Result<(), Error> {
         self.await_enqueued().await?;
-        self.on_all_shards(Access::Local, |shard| shard.store().sync_and_hold()).await?;
+        self.sync_logs().await?;
         self.take_enqueued_error()
+    }
+
+    /// Waits until this node's write-ahead logs are on disk. Returns false if it has none.
+    pub(crate) async fn sync_logs(&self) -> Result<bool, Error> {
+        let sync = |shard: &mut View| {
+            shard.store().sync_and_hold();
+            shard.store().shard.has_log()
+        };
+        Ok(!self.on_all_shards(Access::Local, sync).await?.contains(&false))
     }
 
     /// Returns storage counters and sizes, summed over all shards.

@@ -12,6 +12,7 @@ use super::{
     acl, client_pause, docs, functions, node, persistence, pubsub, scripts, session, transactions,
 };
 use crate::runtime::executor::Priority;
+use crate::server::session::wait::count_at_once;
 
 /// Creates the handler for an `async fn`. `Background` priority is for commands whose cost grows
 /// with the size of the store or with the product of their values' sizes.
@@ -160,8 +161,8 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("sync", task!(sync::sync, Background)),
     ("time", Session(session::time)),
     ("unwatch", Session(transactions::unwatch)),
-    ("wait", Session(cluster::wait)),
-    ("waitaof", Session(cluster::wait_durable)),
+    ("wait", Session(count_at_once)),
+    ("waitaof", Session(count_at_once)),
     ("watch", task!(transactions::watch)),
 ];
 

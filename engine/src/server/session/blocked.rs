@@ -37,7 +37,7 @@ const LATE_REPLY_MIN: Duration = Duration::from_millis(500);
 /// The interval at which popped elements are offered to a store that has rejected them.
 const PUT_BACK_INTERVAL: Duration = Duration::from_millis(250);
 /// A longer timeout counts as none.
-const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 impl Session {
     /// Starts a command that may block.
@@ -200,7 +200,7 @@ impl Session {
 
     /// Returns the reply, unless it will arrive through [`Session::on_attempt_reply`].
     fn send_attempt(
-        &self,
+        &mut self,
         state: &mut ServerState,
         request: Transaction,
     ) -> Option<Completed<Vec<u8>>> {
@@ -251,7 +251,14 @@ impl Session {
     /// Ends the wait of a connection that is closing.
     #[inline]
     pub(in crate::server) fn unblock_if_closing(&mut self, state: &mut ServerState) {
-        if self.blocked.is_some() && (self.is_eof || self.phase != Phase::Serving) {
+        if !self.is_eof && self.phase == Phase::Serving {
+            return;
+        }
+        if self.end_wait(state).is_some() {
+            // The reply to a later request would be mistaken for this one.
+            self.begin_close();
+        }
+        if self.blocked.is_some() {
             self.advance_blocked(state);
             // Pipelined requests may remain.
             state.blocked.ready.extend(self.blocked.is_none().then_some(self.connection));
@@ -300,6 +307,9 @@ impl Session {
     /// Removes a closed connection from the queues.
     pub(in crate::server) fn abandon_blocked(&self, state: &mut ServerState) {
         self.blocked.iter().for_each(|blocked| self.leave_queues(state, blocked));
+        if let Some(waiting) = &self.waiting {
+            waiting.leave_queues(state.routing.router.directory());
+        }
     }
 }
 
@@ -343,8 +353,16 @@ impl Server {
         error: Option<&str>,
     ) -> bool {
         let mut sessions = self.sessions.iter_mut().flatten();
-        let session = sessions.find(|it| it.client.id == client && it.client.is_blocked);
-        session.map(|session| session.notify_blocked(state, |it| it.interrupt(error))).is_some()
+        let Some(session) = sessions.find(|it| it.client.id == client && it.client.is_blocked)
+        else {
+            return false;
+        };
+        if let Some(sender) = session.waiting.as_mut().and_then(|it| it.interrupt.take()) {
+            // The task may have just completed.
+            let _ = sender.send(error.map(str::to_owned));
+        }
+        session.notify_blocked(state, |it| it.interrupt(error));
+        true
     }
 }
 

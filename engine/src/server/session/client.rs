@@ -4,6 +4,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
+use gridkv_cluster::barrier::ClientWrites;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
@@ -66,8 +67,10 @@ pub(crate) struct ClientProfile {
     pub(crate) expects: Expectation,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
-    /// True while a blocking command waits for its keys.
+    /// True while a blocking command waits for its keys, or for replicas.
     pub(crate) is_blocked: bool,
+    /// Its writes to a cluster, for `WAIT` and `WAITAOF`.
+    pub(super) writes: Option<Box<ClientWrites>>,
     pub(crate) consistency: Level,
     pub(crate) database: Database,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
@@ -157,6 +160,7 @@ impl Client {
             expects: Expectation::Unknown,
             wants_close: false,
             is_blocked: false,
+            writes: None,
             consistency: Level::Quorum,
             database: Database::ZERO,
             scope: Scope::Auto,

@@ -83,8 +83,10 @@ impl Session {
 
     /// Returns true if no request is running and all output has been sent.
     pub(in crate::server) fn is_drained(&self) -> bool {
-        let is_running =
-            self.incremental.is_some() || self.blocked.is_some() || self.held.is_some();
+        let is_running = self.incremental.is_some()
+            || self.blocked.is_some()
+            || self.waiting.is_some()
+            || self.held.is_some();
         (!is_running && self.replies.is_drained()) || self.has_reached_withheld()
     }
 

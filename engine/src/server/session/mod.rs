@@ -29,6 +29,7 @@ mod simple;
 mod slot_transaction;
 mod split;
 mod transaction;
+pub(super) mod wait;
 
 use std::time::Instant;
 
@@ -219,6 +220,7 @@ pub(crate) struct Session {
     merged: Option<Merged>,
     remainder: Option<Merged>,
     blocked: Option<Box<super::blocked_state::Blocked>>,
+    waiting: Option<Box<super::blocked_state::Waiting>>,
     split: Option<Box<RunningSplit>>,
     /// The data writes that announcements must follow, and the log position of the latest local one.
     writes: DataWrites,
@@ -282,6 +284,7 @@ impl Session {
             merged: None,
             remainder: None,
             blocked: None,
+            waiting: None,
             split: None,
             writes: DataWrites::default(),
             last_local_write: None,

@@ -103,6 +103,7 @@ impl Session {
         match command.run {
             Run::Key(_) => self.run_key(state, header, args),
             Run::PerKey(operation) => self.run_per_key(state, command, operation, args),
+            Run::Session if command.has(Flag::Blocking) => self.run_wait(state, command, args),
             Run::Container | Run::Session | Run::Task => self.run_handler(state, command, args),
             Run::Exec => self.exec(state),
             Run::WithLevel => {
@@ -189,7 +190,7 @@ impl Session {
 
     /// Spawns the task of a command that has one.
     pub(super) fn spawn_task(
-        &self,
+        &mut self,
         state: &mut ServerState,
         command: &'static Command,
         args: &[&[u8]],
@@ -200,6 +201,7 @@ impl Session {
             Some(Handler::Shared(_, run)) => (run, Priority::Client),
             _ => unreachable!("the command has a task"),
         };
+        self.client.record_task(state, command);
         let protocol = self.client.protocol;
         let call = TaskCall {
             reply_position,
@@ -292,6 +294,7 @@ impl Session {
         args: &[&[u8]],
     ) {
         let sequence = self.reserve_for(state, header, args);
+        self.client.record_request(state, &header);
         state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_position(sequence)));
         self.record_owner(state, header.token, sequence);
         if effects.writes_data() {
@@ -362,6 +365,7 @@ impl Session {
         let reply_to = ReplyTo::Client(self.reply_position(sequence));
         let mut out = Vec::new();
         self.record_owner(state, header.token, sequence);
+        self.client.record_request(state, &header);
         let done = state.core.run(header, args, reply_to, &mut out)?;
         if done.hold.is_some() {
             state.core.reply_when_durable(reply_to, &done, &out);

@@ -107,7 +107,7 @@ impl Session {
 
     /// Sends a transaction on one slot whose reply has no slot in the reply queue.
     pub(super) fn send_to_leader(
-        &self,
+        &mut self,
         state: &mut ServerState,
         transaction: &Transaction,
         reply_position: ReplyPosition,
@@ -117,7 +117,7 @@ impl Session {
 
     /// Like [`Session::send_to_leader`], on behalf of the client with this ID.
     pub(super) fn send_to_leader_as(
-        &self,
+        &mut self,
         state: &mut ServerState,
         client: u64,
         transaction: &Transaction,
@@ -126,6 +126,7 @@ impl Session {
         let key = transaction.keys().next().expect("the transaction has a key");
         let (mut header, args) = self.leader_request(state, transaction, key, None);
         header.client = client;
+        self.client.record_request(state, &header);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
         state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_position));
     }

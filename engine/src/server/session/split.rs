@@ -153,6 +153,7 @@ impl Session {
                 let token = state.token_key().token(args[command.keys.first]);
                 let args = if matches!(command.run, Run::PerKey(_)) { &args[1..] } else { &args };
                 let header = self.header(command, token);
+                self.client.record_request(state, &header);
                 state.core.forward_or_queue(header, args, ReplyTo::Client(reply_position));
             }
         }

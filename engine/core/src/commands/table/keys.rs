@@ -210,9 +210,9 @@ pub(super) const ROWS: &[Command] = &[
     command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::PerKey(KeyOp::Count(View::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
     command("wait", 3, &[Flag::Blocking], "generic", "3.0.0", Run::Session,
-        "Returns how many replicas have this connection's writes.")
+        "Waits until further replicas have this connection's writes.").with_flag(Flag::InScripts)
         .with_categories(categories::CONNECTION),
     command("waitaof", 4, &[Flag::Blocking], "generic", "7.2.0", Run::Session,
-        "Returns how many nodes have this connection's writes on disk.")
+        "Waits until replicas have this connection's writes on disk.").with_flag(Flag::InScripts)
         .with_categories(categories::CONNECTION),
 ];

@@ -1,5 +1,5 @@
 //! Cluster commands: `CLUSTER INFO`, `NODES`, `MYID`, `SHARDS` and `SLOTS`, the commands on the
-//! keys of a slot, `WAIT`, `WAITAOF`, and `GRIDKV CONSISTENCY` and `SCOPE`.
+//! keys of a slot, and `GRIDKV CONSISTENCY` and `SCOPE`.
 //!
 //! The replies show the actual slot placement ([`redis_view`](crate::peers::redis_view)).
 //!
@@ -311,49 +311,6 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
         }
         _ => return Err(Failure::Arity("gridkv|consistency".to_owned())),
     }
-    Ok(())
-}
-
-/// Returns the number of other nodes that have each write of this connection when it is
-/// acknowledged.
-fn acked_replica_count(call: &SessionCall<'_, '_>) -> i64 {
-    if !call.state.is_replicated() {
-        return 0;
-    }
-    let options = &call.state.settings.cluster;
-    let all = options.replica_count;
-    let quorum = options.write_quorum.unwrap_or(all / 2 + 1);
-    let count = match call.client.consistency {
-        Level::One => 1,
-        Level::Quorum | Level::Linearizable => quorum,
-        Level::All => all,
-        Level::Count(count) => count.min(all),
-    };
-    i64::from(count.saturating_sub(1))
-}
-
-/// `WAIT numreplicas timeout`. Returns immediately, because a write is acknowledged only once it is
-/// on as many replicas as its consistency level requires.
-pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result {
-    // The arguments are only validated.
-    integer(call.arguments[1])?;
-    integer(call.arguments[2])?;
-    let count = acked_replica_count(call);
-    call.reply.integer(count);
-    Ok(())
-}
-
-/// `WAITAOF numlocal numreplicas timeout`: like `WAIT`, for writes on disk.
-pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result {
-    for arg in &call.arguments[1..] {
-        integer(arg)?;
-    }
-    let is_durable = call.state.core.shards.have_logs()
-        && call.state.settings.durability == gridkv_storage::Durability::Commit;
-    let count = if is_durable { acked_replica_count(call) } else { 0 };
-    call.reply.array(2);
-    call.reply.integer(i64::from(is_durable));
-    call.reply.integer(count);
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use super::context::{Context, MEMORY_EXCEEDED};
 use super::source::ScriptFlags;
 use crate::commands::databases::{parse_database, qualify};
 use crate::commands::table::lookup;
+use crate::commands::wait::WaitRequest;
 use crate::commands::{listing, monitor};
 use crate::exec::job::Access;
 use crate::exec::scope::{TxnScope, run_request};
@@ -154,6 +155,8 @@ impl<'a, 's> CommandRunner<'a, 's> {
                     reply.bulk(itoa::Buffer::new().format(part).as_bytes());
                 }
             }
+            // A script knows nothing about the writes of its connection, so it counts no replica.
+            ("wait" | "waitaof", _) => WaitRequest::parse(command, args)?.write_reply(0, reply),
             _ => return Err(Failure::Arity(command.name.to_owned())),
         }
         self.show(args);
