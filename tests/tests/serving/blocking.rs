@@ -31,6 +31,38 @@ fn waiters_are_served_in_order_of_arrival() {
     }
 }
 
+/// The push to `other` wakes the second waiter, which must leave the element of `key` to the first.
+#[test]
+fn waiter_on_several_keys_overtakes_nobody() {
+    let node = Node::on_two_cores();
+    let mut producer = node.connect();
+    for round in 0..16 {
+        let (key, other) = (format!("key:{round}"), format!("other:{round}"));
+        let requests = [format!("BLPOP {key} 0"), format!("BLPOP {key} {other} 0")];
+        // Both orders of connecting, so that each waiter is on each core.
+        let mut waiters = [node.connect(), node.connect()];
+        waiters.rotate_left(round % 2);
+        for (index, waiter) in waiters.iter_mut().enumerate() {
+            waiter.send_raw(&encode_line(&requests[index]));
+            wait_for_blocked(&mut producer, index + 1);
+        }
+        producer.exec(&[&["RPUSH", &other, "2"], &["RPUSH", &key, "1"]]);
+        assert_eq!(waiters[1].reply_text(), format!("{other} 2"));
+        assert_eq!(waiters[0].reply_text(), format!("{key} 1"));
+    }
+}
+
+#[test]
+fn new_client_passes_a_key_that_others_await() {
+    let node = Node::on_two_cores();
+    let _waiters = block(&node, ["BLPOP high 0"; 2]);
+    let mut client = node.connect();
+    client.cmd("RPUSH low 1 2");
+    assert_eq!(client.cmd_text("BLPOP high low 0"), "low 1");
+    assert_eq!(client.cmd_text("BLMPOP 0 2 low high LEFT"), "low 2");
+    assert_eq!(client.cmd_text("BLPOP high low 0.001"), "-");
+}
+
 #[test]
 fn disconnected_waiter_takes_nothing() {
     let node = Node::on_two_cores();

@@ -28,7 +28,7 @@ use crate::commands::table::find;
 use crate::exec::key_use::MOVES;
 use crate::exec::transaction::Transaction;
 use crate::exec::{Command, KeySearch, is_keyword};
-use crate::pubsub::waiters::Interest;
+use crate::pubsub::waiters::{Interest, Ticket, Turn, Waiter, Waiters};
 use crate::resp::reply::encode_error;
 use crate::resp::value::{Value, parse_reply};
 use crate::resp::{Protocol, Reply};
@@ -43,9 +43,9 @@ pub enum Action {
     Postpone,
     /// Join the queues of [`BlockingCommand::keys`]. This happens at most once.
     Join,
-    /// Report to the queues that an attempt starts.
+    /// An attempt starts. Call [`BlockingCommand::take_turn`].
     Retry,
-    /// Report to the queues that an attempt has found nothing.
+    /// An attempt has found nothing. Call [`BlockingCommand::report_empty`].
     Empty,
     /// Leave the queues and send this reply. The command is complete.
     Reply(Vec<u8>),
@@ -79,7 +79,11 @@ pub struct BlockingCommand {
     timeout: Option<Duration>,
     /// The positions of the `$` arguments that have yet to be replaced by IDs.
     unresolved: Vec<usize>,
-    /// If the keys are tried one at a time, the position of the next.
+    /// The positions of the keys of the current attempt.
+    tried: Vec<usize>,
+    /// True if some of the other keys are not known to be empty.
+    is_partial: bool,
+    /// If the keys are tried one at a time, the index of the next in `tried`.
     next_key: Option<usize>,
     /// The parts of the reply from streams that were read one at a time.
     streams: Vec<Vec<u8>>,
@@ -87,8 +91,10 @@ pub struct BlockingCommand {
     has_joined: bool,
     is_woken: bool,
     is_paused: bool,
-    /// True until an attempt has found nothing.
+    /// True until all keys have been found empty.
     is_untried: bool,
+    /// True after a timeout, which is reported only if the keys were empty at some point.
+    needs_last_attempt: bool,
     /// The reply to give instead of waiting any longer.
     interruption: Option<Vec<u8>>,
 }
@@ -125,16 +131,19 @@ impl BlockingCommand {
             args: args.iter().map(|arg| arg.to_vec()).collect(),
             protocol,
             unresolved: (keys.end..args.len()).filter(is_unresolved).collect(),
+            tried: keys.clone().collect(),
+            is_partial: false,
             keys,
             interest,
             timeout: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms)),
-            next_key: spans_slots.then_some(first),
+            next_key: spans_slots.then_some(0),
             streams: Vec::new(),
             state: State::Ready,
             has_joined: false,
             is_woken: false,
             is_paused: false,
             is_untried: true,
+            needs_last_attempt: false,
             interruption: None,
         })
     }
@@ -147,6 +156,28 @@ impl BlockingCommand {
     /// Returns the keys to wait for.
     pub fn keys(&self) -> Vec<&[u8]> {
         self.args[self.keys.clone()].iter().map(Vec::as_slice).collect()
+    }
+
+    /// Executes [`Action::Retry`]. Returns the clients to wake.
+    pub fn take_turn(&mut self, waiters: &mut Waiters, ticket: Ticket) -> Vec<Waiter> {
+        let turn = waiters.on_retry(ticket, &self.keys(), &self.interest, self.is_untried);
+        self.on_turn(&turn);
+        turn.woken
+    }
+
+    /// Executes [`Action::Empty`]. Returns the clients to wake.
+    pub fn report_empty(&self, waiters: &mut Waiters, ticket: Option<Ticket>) -> Vec<Waiter> {
+        let keys: Vec<&[u8]> = self.tried.iter().map(|at| &self.args[*at][..]).collect();
+        waiters.on_empty(ticket, &keys, &self.interest)
+    }
+
+    fn on_turn(&mut self, turn: &Turn) {
+        self.tried = turn.keys.iter().map(|index| self.keys.start + index).collect();
+        self.is_partial = turn.is_partial;
+        if self.tried.is_empty() {
+            self.state = State::Waiting;
+            self.is_untried &= self.is_partial;
+        }
     }
 
     /// Returns the change to wait for.
@@ -173,10 +204,7 @@ impl BlockingCommand {
     /// completes first and takes precedence.
     pub fn interrupt(&mut self, error: Option<&str>) {
         if self.interruption.is_none() {
-            // A timeout is reported only if the keys were empty at some point.
-            if error.is_none() && self.is_untried && self.state == State::Waiting {
-                self.state = State::Ready;
-            }
+            self.needs_last_attempt = error.is_none();
             self.interruption = Some(error.map_or_else(|| self.header(0), encode_error));
         }
     }
@@ -184,6 +212,7 @@ impl BlockingCommand {
     /// Like [`BlockingCommand::interrupt`], but the reply is empty.
     pub fn cancel(&mut self) {
         self.interruption.get_or_insert_default();
+        self.needs_last_attempt = false;
     }
 
     /// Reports that the client will not read the last reply. If that has popped elements, they are
@@ -201,6 +230,7 @@ impl BlockingCommand {
     /// Call this before each poll from then on.
     pub fn revoke(&mut self, error: Option<&str>) {
         self.interruption = Some(error.map_or_else(Vec::new, encode_error));
+        self.needs_last_attempt = false;
         self.put_back();
         match &mut self.state {
             State::Ready => self.state = State::Waiting,
@@ -262,10 +292,16 @@ impl BlockingCommand {
                 return Some(Action::PutBack(request));
             }
             State::Empty => {
-                (self.state, self.is_untried) = (State::Waiting, false);
+                self.state = State::Waiting;
+                self.is_untried &= self.is_partial;
                 return Some(Action::Empty);
             }
             State::Complete(reply) => return Some(Action::Reply(std::mem::take(reply))),
+            State::Waiting if self.needs_last_attempt && self.is_untried => {
+                (self.tried, self.is_partial) = (self.keys.clone().collect(), false);
+                self.state = State::Ready;
+                return self.poll();
+            }
             State::Waiting if self.interruption.is_some() => {
                 return self.interruption.take().map(Action::Reply);
             }
@@ -293,15 +329,20 @@ impl BlockingCommand {
                 [b"XREVRANGE", &self.args[at - self.keys.len()], b"+", b"-", b"COUNT", b"1"];
             return Transaction::single(find(args[0]).expect("the command is in the table"), &args);
         }
-        let Some(key) = self.next_key else {
+        let keys = self.next_key.map_or(&self.tried[..], |index| &self.tried[index..=index]);
+        if keys.len() == self.keys.len() {
             return Transaction::single(self.command, &self.request().1);
-        };
-        let id = key + self.keys.len();
-        let rest = if self.reads_streams() { id..id + 1 } else { self.keys.end..self.args.len() };
-        let positions = (0..self.keys.start).chain([key]).chain(rest);
-        let mut args: Vec<&[u8]> = positions.map(|at| &self.args[at][..]).collect();
+        }
+        let mut positions: Vec<usize> = (0..self.keys.start).chain(keys.iter().copied()).collect();
+        if self.reads_streams() {
+            positions.extend(keys.iter().map(|key| key + self.keys.len()));
+        } else {
+            positions.extend(self.keys.end..self.args.len());
+        }
+        let key_count = keys.len().to_string();
+        let mut args: Vec<&[u8]> = positions.iter().map(|at| &self.args[*at][..]).collect();
         if let KeySearch::Counted(at) = self.command.keys.search {
-            args[at] = b"1";
+            args[at] = key_count.as_bytes();
         }
         Transaction::single(self.command, &args)
     }
@@ -336,10 +377,10 @@ impl BlockingCommand {
         }
         if let Some(key) = &mut self.next_key {
             *key += 1;
-            if *key < self.keys.end {
+            if *key < self.tried.len() {
                 return;
             }
-            *key = self.keys.start;
+            *key = 0;
         }
         self.state = match self.streams.len() {
             0 => State::Empty,
@@ -414,6 +455,15 @@ mod tests {
                 "queue" => blocking.queue_first(),
                 "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
                 "wake" => blocking.wake(),
+                "turn" => {
+                    blocking.wake();
+                    assert!(matches!(blocking.poll(), Some(Action::Retry)));
+                    blocking.on_turn(&Turn {
+                        keys: vec![0, 2],
+                        is_partial: true,
+                        woken: Vec::new(),
+                    });
+                }
                 "timeout" => blocking.interrupt(None),
                 "revoke" => is_revoked = true,
                 reply => {
@@ -506,6 +556,19 @@ mod tests {
     #[test]
     fn wakeup_during_an_attempt_causes_another() {
         check(POP, &[&RETRYING[..], &[("wake", ""), ("*-1|", POP), ("-NOQUORUM|", "")]].concat());
+    }
+
+    #[test]
+    fn attempt_covers_only_the_keys_of_its_turn() {
+        let request = "BLMPOP 0 3 {a}1 {a}2 {a}3 LEFT";
+        let steps = [
+            ("queue", "join"),
+            ("turn", "BLMPOP 0 2 {a}1 {a}3 LEFT"),
+            ("timeout", ""),
+            ("*-1|", request),
+            ("*-1|", "*-1|"),
+        ];
+        check(request, &steps);
     }
 
     #[test]

@@ -6,11 +6,14 @@
 //!   only the first. Readers of a stream consume nothing, so all of them are woken.
 //! - A client that reaches the front of a queue is woken unless the key is known to be empty, so a
 //!   wake-up is never lost with a client that leaves. A client that finds nothing keeps its place.
-//! - A new client queues behind the others without an attempt, unless the key has a backlog. Serving
+//! - A queued client tries only the keys for which it is first.
+//! - Until it has found all of its keys empty, it prefers them in order. It therefore passes over a key
+//!   only after the first client has found that key empty since its own arrival.
+//! - A new client queues behind the others without an attempt, unless a key has a backlog. Serving
 //!   a backlog through the queue would allow only one pop per round trip.
 //! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::commands::blocking`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A key has a backlog once this many clients in a row have left the front of its queues.
@@ -53,8 +56,19 @@ pub struct Waiter {
 }
 
 /// A client's place in the queues of its keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
+
+/// What a queued client may try in its next attempt.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Turn {
+    /// The indexes of the keys to try.
+    pub(crate) keys: Vec<usize>,
+    /// True if the other keys are not known to be empty. The client is woken when that changes.
+    pub(crate) is_partial: bool,
+    /// The clients to wake, because they must try those keys.
+    pub(crate) woken: Vec<Waiter>,
+}
 
 /// What a queue knows about its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +86,27 @@ struct Queue {
     supply: Supply,
     /// The number of clients that have reached the front since the key was found empty.
     streak: u32,
+    /// The client that has last started an attempt, and the latest ticket at that time.
+    attempt: Option<(Ticket, Ticket)>,
+    /// The key has been found empty since the clients up to this one arrived.
+    empty_for: Ticket,
+    /// The later clients that wait for that.
+    deferred: BTreeSet<Ticket>,
+}
+
+impl Queue {
+    /// Records that an attempt has found nothing. Returns the deferred clients that can continue.
+    fn on_empty(&mut self, ticket: Option<Ticket>) -> Vec<Waiter> {
+        self.streak = 0;
+        if ticket.map(Supply::Checking) == Some(self.supply) {
+            self.supply = Supply::Empty;
+        }
+        if let Some((_, latest)) = self.attempt.filter(|it| Some(it.0) == ticket) {
+            self.empty_for = latest;
+        }
+        let resumed = self.deferred.extract_if(..=self.empty_for, |_| true);
+        resumed.filter_map(|it| self.waiters.get(&it).copied()).collect()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -121,43 +156,59 @@ impl Waiters {
         self.keys.iter().map(move |(key, it)| (&key[..], count(it))).filter(|it| it.1 > 0)
     }
 
-    /// Returns true if a new client must let others go first on all of its keys.
+    /// Returns true if a new client must join the queues before its first attempt.
     pub fn must_queue(&self, keys: &[&[u8]], interest: &Interest) -> bool {
-        let is_taken = |key: &WatchedKey| {
-            key.queues.get(interest).is_some_and(|it| it.streak < BACKLOG_STREAK_MIN)
-        };
+        let queues = keys.iter().filter_map(|key| self.keys.get(*key)?.queues.get(interest));
         // A stream read has effects even if it finds nothing.
         matches!(interest, Interest::List | Interest::SortedSet)
-            && keys.iter().all(|key| self.keys.get(*key).is_some_and(is_taken))
+            && queues.map(|it| it.streak).max().is_some_and(|it| it < BACKLOG_STREAK_MIN)
     }
 
-    /// Records that a queued client is about to start an attempt.
-    pub fn on_retry(&mut self, ticket: Ticket, keys: &[&[u8]], interest: &Interest) {
-        self.for_each_queue(keys, interest, |queue| {
-            if queue.supply != Supply::Empty {
-                queue.supply = Supply::Checking(ticket);
+    /// Records that a queued client is about to start an attempt, and returns what it may try.
+    /// `is_untried` is true until it has found all of its keys empty.
+    pub(crate) fn on_retry(
+        &mut self,
+        ticket: Ticket,
+        keys: &[&[u8]],
+        interest: &Interest,
+        is_untried: bool,
+    ) -> Turn {
+        let (latest, mut turn) = (Ticket(self.joined_count), Turn::default());
+        for (index, key) in keys.iter().enumerate() {
+            let Some(queue) = self.queue_mut(key, interest) else { continue };
+            let Some((first, waiter)) = queue.waiters.first_key_value() else { continue };
+            if *first != ticket && *interest != Interest::Stream {
+                if is_untried && queue.empty_for < ticket {
+                    queue.supply = Supply::Unknown;
+                    queue.deferred.insert(ticket);
+                    turn.woken.push(*waiter);
+                    turn.is_partial = true;
+                }
+            } else if !turn.is_partial {
+                turn.keys.push(index);
+                queue.attempt = Some((ticket, latest));
+                if queue.supply != Supply::Empty {
+                    queue.supply = Supply::Checking(ticket);
+                }
             }
-        });
-    }
-
-    /// Records that an attempt has found nothing. The client has a ticket if it is queued.
-    pub fn on_empty(&mut self, ticket: Option<Ticket>, keys: &[&[u8]], interest: &Interest) {
-        self.for_each_queue(keys, interest, |queue| {
-            queue.streak = 0;
-            if ticket.map(Supply::Checking) == Some(queue.supply) {
-                queue.supply = Supply::Empty;
-            }
-        });
-    }
-
-    fn for_each_queue(&mut self, keys: &[&[u8]], interest: &Interest, visit: impl Fn(&mut Queue)) {
-        for key in keys {
-            self.keys
-                .get_mut(*key)
-                .and_then(|it| it.queues.get_mut(interest))
-                .into_iter()
-                .for_each(&visit);
         }
+        turn
+    }
+
+    /// Records that an attempt has found nothing in `keys`. The client has a ticket if it is queued.
+    /// Returns the clients to wake.
+    pub(crate) fn on_empty(
+        &mut self,
+        ticket: Option<Ticket>,
+        keys: &[&[u8]],
+        interest: &Interest,
+    ) -> Vec<Waiter> {
+        let resume = |key: &&[u8]| Some(self.queue_mut(key, interest)?.on_empty(ticket));
+        keys.iter().filter_map(resume).flatten().collect()
+    }
+
+    fn queue_mut(&mut self, key: &[u8], interest: &Interest) -> Option<&mut Queue> {
+        self.keys.get_mut(key)?.queues.get_mut(interest)
     }
 
     /// Queues a client, and calls `watch` for each key that was not watched. Also returns true if
@@ -191,6 +242,7 @@ impl Waiters {
             let queues = &mut self.keys.get_mut(*key)?.queues;
             let queue = queues.get_mut(interest)?;
             queue.waiters.remove(&ticket)?;
+            queue.deferred.remove(&ticket);
             let Some((first, waiter)) = queue.waiters.first_key_value() else {
                 queues.remove(interest);
                 return None;
@@ -250,7 +302,7 @@ mod tests {
     fn backlog_lets_new_clients_skip_the_queue() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
         let tickets = [CLIENTS[0]; 10].map(|it| waiters.join(it, KEYS, list, |_| {}).0);
-        assert!(waiters.must_queue(KEYS, list) && !waiters.must_queue(&[b"a", b"b"], list));
+        assert!(waiters.must_queue(&[b"b", b"a"], list) && !waiters.must_queue(&[b"b"], list));
         tickets[..9].iter().for_each(|it| drop(waiters.leave(*it, KEYS, list)));
         assert!(!waiters.must_queue(KEYS, list));
         waiters.on_empty(None, KEYS, list);
@@ -262,11 +314,39 @@ mod tests {
         for change_count in 0..2 {
             let (mut waiters, list) = (Waiters::default(), &Interest::List);
             let [first, ..] = CLIENTS.map(|it| waiters.join(it, KEYS, list, |_| {}).0);
-            waiters.on_retry(first, KEYS, list);
+            waiters.on_retry(first, KEYS, list, false);
             (0..change_count).for_each(|_| drop(waiters.on_change(None, None)));
             waiters.on_empty(Some(first), KEYS, list);
             assert_eq!(waiters.leave(first, KEYS, list).len(), change_count);
         }
+    }
+
+    #[test]
+    fn client_tries_only_keys_where_it_is_first() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        let both: &[&[u8]] = &[b"a", b"b"];
+        let (first, _) = waiters.join(CLIENTS[0], KEYS, list, |_| {});
+        let (second, _) = waiters.join(CLIENTS[1], both, list, |_| {});
+        assert_eq!(waiters.on_retry(second, both, list, false).keys, [1]);
+        waiters.leave(first, KEYS, list);
+        assert_eq!(waiters.on_retry(second, both, list, false).keys, [0, 1]);
+    }
+
+    /// Otherwise a job of low priority could be served although an urgent one is left.
+    #[test]
+    fn new_client_skips_only_keys_found_empty() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        let keys: &[&[u8]] = &[b"high", b"a", b"low"];
+        let (first, _) = waiters.join(CLIENTS[0], KEYS, list, |_| {});
+        waiters.on_retry(first, KEYS, list, false);
+        let (second, _) = waiters.join(CLIENTS[1], keys, list, |_| {});
+        let turn = Turn { keys: vec![0], is_partial: true, woken: vec![CLIENTS[0]] };
+        assert_eq!(waiters.on_retry(second, keys, list, true), turn);
+        assert_eq!(waiters.on_empty(Some(first), KEYS, list), [], "that attempt began too early");
+        waiters.on_retry(first, KEYS, list, false);
+        assert_eq!(waiters.on_empty(Some(first), KEYS, list), CLIENTS[1..2]);
+        let turn = Turn { keys: vec![0, 2], ..Turn::default() };
+        assert_eq!(waiters.on_retry(second, keys, list, true), turn);
     }
 
     #[test]

@@ -141,12 +141,16 @@ impl Session {
                 }
                 Action::Retry | Action::Empty => {
                     blocked.is_attempting = false;
-                    let (keys, interest) = (blocked.command.keys(), blocked.command.interest());
-                    let mut waiters = state.routing.router.directory().waiters();
-                    match (action, blocked.ticket) {
-                        (Action::Retry, Some(ticket)) => waiters.on_retry(ticket, &keys, interest),
-                        (_, ticket) => waiters.on_empty(ticket, &keys, interest),
-                    }
+                    let router = &mut state.routing.router;
+                    let mut waiters = router.directory().waiters();
+                    let woken = match (action, blocked.ticket) {
+                        (Action::Retry, Some(ticket)) => {
+                            blocked.command.take_turn(&mut waiters, ticket)
+                        }
+                        (_, ticket) => blocked.command.report_empty(&mut waiters, ticket),
+                    };
+                    drop(waiters);
+                    router.wake(woken);
                 }
                 Action::Postpone => {
                     self.leave_queues(state, &blocked);

@@ -168,14 +168,15 @@ impl Queue {
                         command.wake();
                     }
                 }
-                Action::Retry => node.directory.waiters().on_retry(
-                    ticket.expect("a woken consumer is queued"),
-                    KEYS,
-                    &Interest::List,
-                ),
+                Action::Retry => {
+                    let ticket = ticket.expect("a woken consumer is queued");
+                    let woken = command.take_turn(&mut node.directory.waiters(), ticket);
+                    node.wake(woken);
+                }
                 Action::Empty => {
                     node.in_flight_count -= 1;
-                    node.directory.waiters().on_empty(*ticket, KEYS, &Interest::List);
+                    let woken = command.report_empty(&mut node.directory.waiters(), *ticket);
+                    node.wake(woken);
                 }
                 Action::Reply(reply) => {
                     let woken =
