@@ -28,6 +28,7 @@ mod pipelines;
 mod pre_auth;
 mod program;
 mod redis_clients;
+mod redis_settings;
 mod restarts;
 mod revocation;
 mod scripts;

@@ -40,7 +40,7 @@ const OTHER_COMMANDS: [(&str, &str); 6] = [
     ),
     ("loading modules", "module|load module|loadex module|unload"),
     ("idempotent producers and negative acknowledgements of streams", "xcfgset xidmprecord xnack"),
-    ("diagnosis", "hotkeys latency|graph pfdebug pfselftest script|debug script|show"),
+    ("diagnosis", "hotkeys latency|graph pfdebug pfselftest script|debug"),
     ("other", "bgrewriteaof lolwut swapdb"),
 ];
 

@@ -156,6 +156,12 @@ impl Waiters {
         self.keys.iter().map(move |(key, it)| (&key[..], count(it))).filter(|it| it.1 > 0)
     }
 
+    /// Returns the number of keys that consumers of a group wait for, in time linear in all keys.
+    pub fn group_key_count(&self) -> usize {
+        let is_group = |interest: &Interest| matches!(interest, Interest::Group(_));
+        self.keys.values().filter(|it| it.queues.keys().any(is_group)).count()
+    }
+
     /// Returns true if a new client must join the queues before its first attempt.
     pub fn must_queue(&self, keys: &[&[u8]], interest: &Interest) -> bool {
         let queues = keys.iter().filter_map(|key| self.keys.get(*key)?.queues.get(interest));

@@ -147,6 +147,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("script|flush", shared!(scripts::flush, scripts::flush_in_cluster)),
     ("script|kill", task!(scripts::kill)),
     ("script|load", shared!(scripts::load, scripts::load_in_cluster)),
+    ("script|show", Session(scripts::show)),
     ("select", Session(session::select)),
     ("sentinel|get-master-addr-by-name", Session(sentinel::master_address)),
     ("sentinel|master", Session(sentinel::masters)),

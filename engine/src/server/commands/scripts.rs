@@ -53,6 +53,13 @@ pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
+/// `SCRIPT SHOW digest`
+pub(super) fn show(call: &mut SessionCall<'_, '_>) -> Result {
+    let source = call.state.scripts.find(&call.state.shared.scripts, call.arguments[2])?;
+    call.reply.bulk(&source);
+    Ok(())
+}
+
 /// `SCRIPT KILL` and `FUNCTION KILL`. In a cluster, a script runs at the leader of its slot, so all
 /// members are asked.
 pub(super) async fn kill(call: TaskCall) -> Result {

@@ -77,6 +77,12 @@ impl ScriptRegistry {
         digest
     }
 
+    /// Returns the number of scripts, and the total size of their sources in bytes.
+    pub fn usage(&self) -> (usize, usize) {
+        let sources = self.sources();
+        (sources.by_digest.len(), sources.bytes)
+    }
+
     /// Removes all scripts, on all cores.
     pub fn clear(&self) {
         *self.sources() = Sources::default();

@@ -325,6 +325,8 @@ pub(super) const ROWS: &[Command] = &[
         .with_flag(Flag::Audited),
     command("script|load", 3, &[Flag::NoScript, Flag::Stale, Flag::Secret], "scripting", "2.6.0", Run::Session,
         "Adds a script to the script cache and returns its digest.").with_flag(Flag::LoadsScript),
+    command("script|show", 3, &[Flag::NoScript, Flag::Stale], "scripting", "8.0.0", Run::Session,
+        "Returns the source of a script in the script cache.").with_flag(Flag::NeedsCatalog),
     command("select", 2, &[Flag::Loading, Flag::Stale, Flag::Fast, Flag::AllowBusy], "connection", "1.0.0", Run::Session,
         "Selects a database. Each of 1 to 15 is placed as one slot.").with_flag(Flag::InScripts)
         .with_flag(Flag::Selects),

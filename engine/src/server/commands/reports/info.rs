@@ -145,12 +145,15 @@ fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
 fn info_clients(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "connected_clients", data.totals.all.client_count);
     field(report, "maxclients", data.setting("maxclients"));
-    field(report, "blocked_clients", call.handle.node().pubsub.directory.waiters().count());
+    let waiters = call.handle.node().pubsub.directory.waiters();
+    field(report, "blocked_clients", waiters.count());
+    field(report, "total_blocking_keys", waiters.awaited_keys().count());
+    field(report, "total_blocking_keys_on_nokey", waiters.group_key_count());
     field(report, "tracking_clients", data.totals.all.tracking_client_count);
     field(report, "pubsub_clients", data.totals.all.subscriber_count);
 }
 
-fn info_memory(report: &mut String, _: &TaskCall, data: &InfoData) {
+fn info_memory(report: &mut String, call: &TaskCall, data: &InfoData) {
     let totals = &data.totals;
     let used = totals.used_bytes();
     field(report, "used_memory", used);
@@ -167,6 +170,9 @@ fn info_memory(report: &mut String, _: &TaskCall, data: &InfoData) {
     field(report, "used_memory_clients", totals.all.client_bytes);
     field(report, "used_memory_waiting", totals.all.copied_bytes);
     field(report, "used_memory_slots", totals.all.slot_bytes);
+    let (script_count, script_bytes) = call.handle.node().server().scripts.usage();
+    field(report, "used_memory_scripts_eval", script_bytes);
+    field(report, "number_of_cached_scripts", script_count);
     field(report, "gridkv_waiting_bytes", totals.all.waiting_bytes);
     field(report, "gridkv_unread_bytes", totals.all.unread_bytes);
     let total = total_memory_bytes();
