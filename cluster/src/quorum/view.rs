@@ -70,6 +70,15 @@ impl View {
         (self.serves_reads && self.placement.replicas(token).contains(&local)).then_some(local)
     }
 
+    /// Returns the number of reachable replicas of a token, or the lowest number of any token.
+    pub fn reachable_count(&self, token: Option<Token>) -> usize {
+        let (first, last) = token.map_or((Token::MIN, Token::MAX), |it| (it, it));
+        let count = |(token, _)| {
+            self.placement.replicas(token).iter().filter(|it| self.reachable.contains(it)).count()
+        };
+        self.placement.runs(first, last).map(count).min().unwrap_or(0)
+    }
+
     /// Returns true if a member is recovering, and so may be missing writes that it acknowledged.
     pub fn is_recovering(&self, node: NodeId) -> bool {
         self.topology.recovering.contains(&node.0)

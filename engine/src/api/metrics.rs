@@ -42,6 +42,7 @@ impl Totals {
             all.data_client_count += core.data_client_count;
             all.subscriber_count += core.subscriber_count;
             all.tracking_client_count += core.tracking_client_count;
+            all.tracked_key_count += core.tracked_key_count;
             all.tracked_read_count += core.tracked_read_count;
             all.tracked_prefix_count += core.tracked_prefix_count;
             all.client_bytes += core.client_bytes;

@@ -13,7 +13,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 22] = [
+const DYNAMIC_OPTIONS: [&str; 25] = [
     "cache",
     "client_timeout",
     "cluster_secret",
@@ -26,11 +26,14 @@ const DYNAMIC_OPTIONS: [&str; 22] = [
     "log",
     "max_clients",
     "max_memory",
+    "max_tracked_reads",
+    "min_replicas",
     "password",
     "protected_mode",
     "request_memory",
     "request_timeout",
     "quorum_timeout",
+    "script_kill_threshold",
     "script_timeout",
     "slowlog_len",
     "slowlog_threshold",

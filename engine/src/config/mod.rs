@@ -148,6 +148,8 @@ pub struct Config {
     pub request_memory: Option<usize>,
     /// CPU time limit of a script.
     pub script_timeout: Duration,
+    /// CPU time from which a script can be killed.
+    pub script_kill_threshold: Duration,
     /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
     /// The keyspace events that this node's clients can subscribe to.
@@ -162,6 +164,10 @@ pub struct Config {
     pub idle: Idle,
     /// Maximum number of concurrent clients.
     pub max_clients: usize,
+    /// Number of pairs of a key and a client that a core tracks for client-side caches; zero for no limit.
+    pub max_tracked_reads: usize,
+    /// Number of replicas, apart from the first, that must be reachable for a client's write.
+    pub min_replicas: usize,
     /// Time after which an idle client is disconnected; zero to disable.
     pub client_timeout: Duration,
     /// Time after which a client that does not read its replies is disconnected.
@@ -249,6 +255,7 @@ impl Default for Config {
             max_value: 0,
             request_memory: None,
             script_timeout: Duration::ZERO,
+            script_kill_threshold: Duration::ZERO,
             change_log: None,
             keyspace_events: EventFlags::default(),
             has_shared_reads: false,
@@ -256,6 +263,8 @@ impl Default for Config {
             runtime: None,
             idle: Idle::Auto,
             max_clients: 0,
+            max_tracked_reads: 0,
+            min_replicas: 0,
             client_timeout: Duration::ZERO,
             output_timeout: Duration::ZERO,
             output_limit: 0,

@@ -153,7 +153,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "number of complete automatic uploads to retain";
     Storage "snapshot_to_timeout": "TIME" = "15m", uploads.timeout: POSITIVE_TIME,
         "timeout for uploading or downloading one snapshot file";
-    Memory "max_memory": "SIZE|none" = "none", max_memory: Or("none", Size(1 << 20, u64::MAX)),
+    Memory "max_memory": "SIZE|none" = "none", max_memory: Or("none", Size(1, u64::MAX)),
         "memory limit for records and index";
     Memory "request_memory": "SIZE|auto" = "auto", request_memory: Or("auto", Size(1 << 20, 2 << 30)),
         "memory for the reply, the writes or the Lua values of one request or transaction; auto is \
@@ -166,6 +166,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "maximum value size; above 16MiB, a value must also fit into half of `request_memory`";
     CPU "script_timeout": "TIME" = "5s", script_timeout: POSITIVE_TIME,
         "CPU time after which a script is rolled back; other keys are served meanwhile";
+    CPU "script_kill_threshold": "TIME" = "0s", script_kill_threshold: TIME,
+        "SCRIPT KILL and FUNCTION KILL spare the scripts that have used less CPU time";
     Memory "change_log": "SIZE|off" = "off", change_log: Or("off", Size(64 << 10, 16 << 30)),
         "buffer of recent changes, for the change stream of the API";
     Network "keyspace_events": "FLAGS|off" = "off",
@@ -183,6 +185,11 @@ pub const OPTIONS: &[OptionInfo] = options! {
          pipelines or large values; batch: under load, waits to batch requests)";
     Network "max_clients": "N" = "10000", max_clients: Number(1, 10_000_000),
         "maximum number of concurrent clients";
+    Memory "max_tracked_reads": "N" = "1000000", max_tracked_reads: Number(0, 1_000_000_000),
+        "pairs of a key and a client that a core tracks before it invalidates all client-side caches \
+         (0: no limit)";
+    Cluster "min_replicas": "N" = "0", min_replicas: Number(0, 16),
+        "clients get NOREPLICAS for a write unless this many replicas are reachable, apart from the first";
     Network "client_timeout": "TIME" = "0s", client_timeout: TIME,
         "disconnect clients that are idle for this long (0s: never)";
     Network "output_timeout": "TIME" = "60s", output_timeout: TIME,

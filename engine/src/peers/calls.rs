@@ -35,6 +35,7 @@ use crate::api::scan::{ordered, step_local};
 use crate::backup::snapshot::settle::is_settled;
 use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::node::{CONTROL_CORE, Node};
+use crate::runtime::state::CoreState;
 
 /// The silence after which a call fails, unless its node is responsive and its connection is open.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -344,7 +345,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             );
             step.await.map(|(keys, next)| CallReply::Exported(keys, next.map(|it| it.0)))
         }
-        Call::KillScripts => Ok(CallReply::Bool(handle.node().long_scripts.kill())),
+        Call::KillScripts => kill_scripts(handle).await.map(CallReply::Bool),
         Call::Catalog(delta) => Ok(super::catalog::on_delta(handle, *delta)
             .await
             .map_or_else(|error| CallReply::Failed(error.to_string()), CallReply::Catalog)),
@@ -367,6 +368,13 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
     };
     result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
+}
+
+/// Stops the scripts of this node that have reached `script_kill_threshold`. Returns false if there are none.
+pub(crate) async fn kill_scripts(handle: &Handle) -> Result<bool, Error> {
+    let kill =
+        |state: &mut CoreState| state.node.long_scripts.kill(state.settings.script_kill_threshold);
+    handle.caller().on_core(CONTROL_CORE, kill).await
 }
 
 async fn scan_keys(

@@ -72,6 +72,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) subscriber_count: usize,
     /// The number of clients with tracking on.
     pub(crate) tracking_client_count: usize,
+    pub(crate) tracked_key_count: usize,
     pub(crate) tracked_read_count: usize,
     pub(crate) tracked_prefix_count: usize,
     /// Bytes of client buffers.

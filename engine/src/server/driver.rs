@@ -228,7 +228,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn has_notifications(&self) -> bool {
-        self.state.feed.has_work() && !self.state.awaits_users
+        self.state.feed.has_work(&self.state.settings) && !self.state.awaits_users
     }
 
     fn is_drained(&mut self) -> bool {
@@ -256,8 +256,12 @@ impl Driver for ServerCore {
         let Feed { fanout, trackers, .. } = &self.state.feed;
         let shared_bytes = fanout.shared_bytes();
         metrics.subscriber_count = fanout.subscriptions.subscriber_count();
-        [metrics.tracking_client_count, metrics.tracked_read_count, metrics.tracked_prefix_count] =
-            trackers.counts();
+        [
+            metrics.tracking_client_count,
+            metrics.tracked_key_count,
+            metrics.tracked_read_count,
+            metrics.tracked_prefix_count,
+        ] = trackers.counts();
         metrics.client_count = self.server.client_count() as u64;
         metrics.data_client_count = self.server.data_client_count() as u64;
         metrics.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;

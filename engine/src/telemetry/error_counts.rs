@@ -3,7 +3,7 @@
 
 /// The node's error codes. The last one covers all codes invented by scripts, so they need no
 /// memory.
-const CODES: [&str; 22] = [
+const CODES: [&str; 23] = [
     "BUSYGROUP",
     "BUSYKEY",
     "CROSSSLOT",
@@ -19,6 +19,7 @@ const CODES: [&str; 22] = [
     "NOPERM",
     "NOPROTO",
     "NOQUORUM",
+    "NOREPLICAS",
     "NOSCRIPT",
     "OOM",
     "UNBLOCKED",

@@ -28,9 +28,9 @@ place=$(mktemp -d)
 cp -r "$VALKEY/tests" "$place"
 # Versions before 9 lack this suite.
 touch "$place/tests/unit/hashexpire.tcl"
-# Remove settings for encodings, events and tables, which GridKV lacks and which would abort a suite. Also remove the
+# Remove settings for encodings and events, which GridKV lacks and which would abort a suite. Also remove the
 # checks of the number of hashes with expiring fields, which INFO does not report.
-sed -i -E 's/ r config set (hash-max|notify-keyspace-events|tracking-table)/ list \1/I; /^ *assert_equal . .get_keys_with_volatile_items/d' \
+sed -i -E 's/ r config set (hash-max|notify-keyspace-events)/ list \1/I; /^ *assert_equal . .get_keys_with_volatile_items/d' \
     "$place"/tests/unit/{type/hash,hashexpire,tracking}.tcl
 # The suites for collections read and write such settings through many helpers, so intercept them in the client.
 sed -i '/^proc r {args} {/a\    if {[regexp -nocase {^config .et (list-|z?set-max|stream-node|hll-|lazyfree|sa|rdb-)} [lrange $args 0 2]]} {return {- 128}}' \

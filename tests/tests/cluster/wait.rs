@@ -1,4 +1,4 @@
-//! `WAIT` and `WAITAOF` in a cluster.
+//! `WAIT`, `WAITAOF` and `min-replicas-to-write` in a cluster.
 
 use gridkv_cluster::wire::VERSION_MIN;
 use gridkv_tests::checks::wait_for_blocked;
@@ -63,6 +63,17 @@ fn wait_does_not_count_dead_members() {
     client.cmd_ok("GRIDKV WITH one SET k v");
     assert_eq!(client.cmd_text("WAIT 1 50"), "0");
     assert_eq!(flatten(&client.try_exec(&[&["WAIT", "1", "0"]])), "0");
+}
+
+#[test]
+fn min_replicas_counts_reachable_members() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--min-replicas 2"));
+    let mut client = cluster.members[0].connect();
+    client.cmd_ok("SET k 1");
+    cluster.kill_and_detect(&[2]);
+    client.assert_error("SET k 2", "NOREPLICAS");
+    client.cmd_ok("CONFIG SET min-replicas-to-write 1");
+    assert_eq!(client.cmd_text("INCR k"), "2");
 }
 
 /// The small sync log overflows, so that catch-up cannot deliver the writes.

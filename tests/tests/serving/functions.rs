@@ -100,6 +100,9 @@ fn running_function_is_reported_and_killed() {
     caller.send(&["FCALL", "spin", "1", "k"]);
     let running = "running_script name spin command fcall spin duration_ms";
     wait_for("it is reported", || flatten(&other.cmd("FUNCTION STATS")).starts_with(running));
+    other.cmd_ok("CONFIG SET busy-reply-threshold 3600000");
+    other.assert_error("FUNCTION KILL", "NOTBUSY");
+    other.cmd_ok("CONFIG SET lua-time-limit 0");
     other.cmd_ok("FUNCTION KILL");
     assert_contains(&error_text(&caller.reply()), &["killed"]);
     assert_eq!(other.cmd_text("EXISTS k"), "0");

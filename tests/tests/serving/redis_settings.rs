@@ -1,7 +1,7 @@
 //! Settings and `INFO` fields that have their names from Redis.
 
 use gridkv_tests::checks::wait_for_blocked;
-use gridkv_tests::client::{encode_line, report_field};
+use gridkv_tests::client::{encode_line, error_text, report_field};
 use gridkv_tests::node::Node;
 
 #[test]
@@ -33,4 +33,48 @@ fn info_counts_the_keys_of_blocked_clients() {
     let report = client.cmd_text("INFO clients");
     assert_eq!(report_field::<u64>(&report, "total_blocking_keys"), 3);
     assert_eq!(report_field::<u64>(&report, "total_blocking_keys_on_nokey"), 1);
+}
+
+#[test]
+fn full_tracking_table_invalidates_all_keys() {
+    let node = Node::on_one_core();
+    let (mut client, mut admin) = (node.connect(), node.connect());
+    for line in ["HELLO 3", "CLIENT TRACKING ON", "MGET a b c a"] {
+        client.cmd(line);
+    }
+    admin.cmd_ok("SET c 1");
+    assert_eq!(client.reply_text(), "invalidate c");
+    assert_eq!(report_field::<u64>(&admin.cmd_text("INFO stats"), "tracking_total_keys"), 2);
+    admin.cmd_ok("CONFIG SET tracking-table-max-keys 1");
+    assert_eq!(client.reply_text(), "invalidate -");
+    assert_eq!(report_field::<u64>(&admin.cmd_text("INFO stats"), "tracking_total_keys"), 0);
+}
+
+#[test]
+fn min_replicas_rejects_writes_but_not_reads() {
+    let node = Node::on_two_cores();
+    let (mut client, mut queued) = (node.connect(), node.connect());
+    queued.pipeline(["MULTI", "SET k 1"].map(str::to_owned));
+    client.cmd_ok("CONFIG SET min-replicas-to-write 1");
+    for line in ["SET k 2", "FLUSHALL", "BLPOP l 0", "EVAL return(1) 0", "GRIDKV ONCE id INCR k"] {
+        client.assert_error(line, "NOREPLICAS");
+    }
+    let error = error_text(&queued.cmd("EXEC"));
+    assert!(error.starts_with("EXECABORT") && error.contains("NOREPLICAS"), "{error}");
+    assert_eq!(["GET k", "EVAL_RO return(1) 0"].map(|it| client.cmd_text(it)), ["-", "1"]);
+    client.cmd_ok("CONFIG SET min-replicas-to-write 0");
+    client.cmd_ok("SET k 3");
+}
+
+/// Test suites use this limit to make a server reject all writes that need memory.
+#[test]
+fn memory_limit_of_one_byte_rejects_writes() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.cmd_ok("SET k 1");
+    client.cmd_ok("CONFIG SET maxmemory 1");
+    client.assert_error("SET other 1", "OOM");
+    assert_eq!(client.cmd_text("DEL k"), "1");
+    client.cmd_ok("CONFIG SET maxmemory 0");
+    client.cmd_ok("SET other 1");
 }

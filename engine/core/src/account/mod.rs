@@ -288,9 +288,12 @@ impl LongScripts {
         script
     }
 
-    /// Stops all of them. Returns false if there were none.
-    pub fn kill(&self) -> bool {
-        let running: Vec<_> = self.scripts().iter().filter_map(Weak::upgrade).collect();
+    /// Stops those that have used at least `cpu_time_min`. Returns false if there were none.
+    pub fn kill(&self, cpu_time_min: Duration) -> bool {
+        let mut running: Vec<_> = self.scripts().iter().filter_map(Weak::upgrade).collect();
+        running.retain(|it| {
+            Duration::from_millis(it.cpu_millis.load(Ordering::Relaxed)) >= cpu_time_min
+        });
         running.iter().for_each(|script| script.is_killed.store(true, Ordering::Relaxed));
         !running.is_empty()
     }

@@ -13,10 +13,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::router::ClientRef;
 
-/// Maximum number of (key, client) pairs on one core, at about 30 bytes each. Beyond it, the
-/// clients' caches are flushed.
-pub const READ_COUNT_MAX: usize = 1 << 20;
-
 /// The keys for which a client receives invalidations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
@@ -50,15 +46,23 @@ pub struct TrackingTable<C> {
     seed: u64,
     clients: BTreeMap<u64, (Options, C)>,
     /// Pairs of a key hash and a client that has read the key. Entries of departed clients remain
-    /// until the key changes.
+    /// until the key changes. A pair takes about 30 bytes.
     reads: BTreeSet<(u64, u64)>,
+    /// The number of distinct hashes in `reads`.
+    key_count: usize,
     prefixes: BTreeMap<Vec<u8>, BTreeSet<u64>>,
 }
 
 impl<C> TrackingTable<C> {
     /// Creates an empty table. `seed` keys the hashes.
     pub const fn new(seed: u64) -> Self {
-        Self { seed, clients: BTreeMap::new(), reads: BTreeSet::new(), prefixes: BTreeMap::new() }
+        Self {
+            seed,
+            clients: BTreeMap::new(),
+            reads: BTreeSet::new(),
+            key_count: 0,
+            prefixes: BTreeMap::new(),
+        }
     }
 
     /// Returns the options of a tracking client.
@@ -66,9 +70,9 @@ impl<C> TrackingTable<C> {
         self.clients.get(&client)
     }
 
-    /// Returns the numbers of clients, tracked reads and prefixes.
-    pub fn counts(&self) -> [usize; 3] {
-        [self.clients.len(), self.reads.len(), self.prefixes.len()]
+    /// Returns the numbers of clients, tracked keys, tracked reads and prefixes.
+    pub fn counts(&self) -> [usize; 4] {
+        [self.clients.len(), self.key_count, self.reads.len(), self.prefixes.len()]
     }
 
     /// Adds a client or replaces its options. The new prefixes must include the previous ones.
@@ -90,25 +94,33 @@ impl<C> TrackingTable<C> {
             }
         }
         if self.clients.is_empty() {
-            self.reads.clear();
+            self.flush();
         }
         true
     }
 
     /// Records that a client is about to read a key.
     pub fn on_read(&mut self, client: u64, key: &[u8]) {
-        self.reads.insert((xxh3_64_with_seed(name_of(key), self.seed), client));
+        let hash = xxh3_64_with_seed(name_of(key), self.seed);
+        self.key_count += usize::from(!self.is_tracked(hash));
+        self.reads.insert((hash, client));
     }
 
-    /// Returns true if the table is over its limit and [`TrackingTable::flush`] must be called.
+    fn is_tracked(&self, hash: u64) -> bool {
+        self.reads.range((hash, 0)..).next().is_some_and(|it| it.0 == hash)
+    }
+
+    /// Returns true if the table has more than `read_count_max` reads, so that
+    /// [`TrackingTable::flush`] must be called. Zero means no limit.
     #[inline]
-    pub fn is_over_limit(&self) -> bool {
-        self.reads.len() > READ_COUNT_MAX
+    pub fn is_over_limit(&self, read_count_max: usize) -> bool {
+        self.reads.len() > read_count_max && read_count_max > 0
     }
 
     /// Forgets all reads. Returns the clients whose caches must be flushed.
     pub fn flush(&mut self) -> Vec<u64> {
         self.reads.clear();
+        self.key_count = 0;
         self.clients.keys().copied().collect()
     }
 
@@ -135,6 +147,7 @@ impl<C> TrackingTable<C> {
             let is_notified = |&(_, client): &(u64, u64)| {
                 client != writer || !self.clients.get(&client).is_some_and(skips_own)
             };
+            let read_count = self.reads.len();
             for (_, client) in self.reads.extract_if((hash, 0)..=(hash, u64::MAX), is_notified) {
                 if let Some(tracker @ (options, _)) = self.clients.get(&client)
                     && options.mode != Mode::Broadcast
@@ -142,6 +155,7 @@ impl<C> TrackingTable<C> {
                     notify(client, tracker, Some(&[key]));
                 }
             }
+            self.key_count -= usize::from(self.reads.len() < read_count && !self.is_tracked(hash));
             if !self.prefixes.is_empty() {
                 changed.push((key, stored, writer));
             }

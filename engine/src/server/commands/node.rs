@@ -65,6 +65,10 @@ pub(super) fn redis_settings(
         ("slowlog-log-slower-than", threshold),
         ("slowlog-max-len", settings.slowlog_len.to_string()),
         ("timeout", settings.client_timeout.as_secs().to_string()),
+        ("busy-reply-threshold", settings.script_kill_threshold.as_millis().to_string()),
+        ("lua-time-limit", settings.script_kill_threshold.as_millis().to_string()),
+        ("min-replicas-to-write", settings.min_replicas.to_string()),
+        ("tracking-table-max-keys", settings.max_tracked_reads.to_string()),
         ("cache", settings.cache_bytes().to_string()),
         ("request-memory", settings.text("request_memory").unwrap_or_default()),
         ("request-timeout", settings.text("request_timeout").unwrap_or_default()),
@@ -103,12 +107,17 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
             };
             ("durability", durability.to_owned())
         }
+        "busy-reply-threshold" | "lua-time-limit" => {
+            ("script_kill_threshold", format!("{value}ms"))
+        }
         "cache" => ("cache", from_redis_size(value)),
         "cluster-secret" => ("cluster_secret", value.to_owned()),
         "maxmemory" if value == "0" => ("max_memory", "none".to_owned()),
         "maxmemory" => ("max_memory", from_redis_size(value)),
         "maxmemory-policy" => ("eviction", value.to_owned()),
         "maxclients" => ("max_clients", value.to_owned()),
+        "min-replicas-to-write" => ("min_replicas", value.to_owned()),
+        "tracking-table-max-keys" => ("max_tracked_reads", value.to_owned()),
         "notify-keyspace-events" => ("keyspace_events", value.to_owned()),
         "timeout" => ("client_timeout", format!("{value}s")),
         "protected-mode" => ("protected_mode", value.to_owned()),

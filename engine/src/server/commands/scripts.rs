@@ -64,7 +64,7 @@ pub(super) fn show(call: &mut SessionCall<'_, '_>) -> Result {
 /// members are asked.
 pub(super) async fn kill(call: TaskCall) -> Result {
     let handle = &call.handle;
-    let mut has_killed = handle.node().long_scripts.kill();
+    let mut has_killed = calls::kill_scripts(handle).await?;
     if handle.is_replicated()
         && let Ok(state) = handle.caller().cluster_state().await
     {

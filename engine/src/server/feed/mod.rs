@@ -23,6 +23,7 @@ use gridkv_net::ring::ConnectionId;
 use self::monitors::Inboxes;
 use super::Server;
 use super::session::{Client, Phase, Session};
+use crate::config::Config;
 use crate::server::state::ServerState;
 
 /// One core's subscriptions and tracking clients.
@@ -64,8 +65,8 @@ impl Feed {
     }
 
     #[inline]
-    pub(crate) fn has_work(&self) -> bool {
-        self.fanout.has_work() || self.trackers.is_over_limit()
+    pub(crate) fn has_work(&self, settings: &Config) -> bool {
+        self.fanout.has_work() || self.trackers.is_over_limit(settings.max_tracked_reads)
     }
 
     /// Subscribes a client to a channel or pattern.
@@ -169,10 +170,10 @@ impl Server {
     /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
     pub(crate) fn notify_subscribers(&mut self, state: &mut ServerState) {
-        if state.feed.has_work() && !state.awaits_users {
+        if state.feed.has_work(&state.settings) && !state.awaits_users {
             let mut notified = FlushList::default();
             self.send_messages(state, &mut notified);
-            if state.feed.trackers.is_over_limit() {
+            if state.feed.trackers.is_over_limit(state.settings.max_tracked_reads) {
                 self.send_invalidations(state, None, &mut notified);
             }
             self.flush_notified(state, notified);

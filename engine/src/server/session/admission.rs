@@ -7,11 +7,12 @@ use gridkv_core::commands::acl::denied::Denial;
 use gridkv_core::commands::databases::{anchor_in_zero, qualify};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::unsupported::data_type_of;
-use gridkv_core::exec::transaction::Args;
+use gridkv_core::exec::transaction::{Args, Transaction};
 use gridkv_core::exec::{Command, Flag, Run, text};
 use gridkv_core::resp::failure::Failure;
 
 use super::{ParsedRequest, Pause, Session, pubsub};
+use crate::peers::barrier::view_of;
 use crate::server::commands::parse_level;
 use crate::server::state::ServerState;
 
@@ -45,6 +46,32 @@ impl ServerState {
                 && command.has(Flag::Secret)
                 && !self.shared.users.allows_anonymous());
         is_affected && !self.is_joining()
+    }
+
+    /// Fails if a request may write, and fewer replicas are reachable than `min_replicas` requires.
+    #[inline]
+    pub(super) fn check_replicas(&self, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
+        if self.settings.min_replicas == 0 || !command.has(Flag::Write) {
+            return Ok(());
+        }
+        let count = view_of(self).map_or(0, |view| {
+            let tokens = command.key_positions(args).map(|at| self.token_key().token(args[at]));
+            let lowest = tokens.map(|token| view.reachable_count(Some(token))).min();
+            lowest.unwrap_or_else(|| view.reachable_count(None))
+        });
+        if count <= self.settings.min_replicas {
+            return Err(Failure::text("NOREPLICAS Not enough good replicas to write."));
+        }
+        Ok(())
+    }
+
+    /// Like [`ServerState::check_replicas`], for all requests of a transaction.
+    pub(super) fn check_queued_replicas(&self, queued: &Transaction) -> Result<(), Failure> {
+        if self.settings.min_replicas == 0 {
+            return Ok(());
+        }
+        let check = |index| self.check_replicas(queued.command(index), &queued.args(index));
+        (0..queued.request_count()).try_for_each(check)
     }
 
     /// Returns the reason why a command on a key cannot start yet. Commands without keys are not
@@ -142,6 +169,8 @@ impl Session {
             && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
         {
             self.reject(state, &moved);
+        } else if let Err(failure) = state.check_replicas(command, arguments) {
+            self.reject(state, &failure);
         } else {
             if state.has_monitors() {
                 state.monitor(&mut self.client, command, arguments);

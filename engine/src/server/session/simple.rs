@@ -132,6 +132,7 @@ impl Session {
             && !self.parser.is_within_request()
             && self.merged.is_none()
             && state.client_pause.is_none()
+            && state.settings.min_replicas == 0
             && !state.logs_every_request()
             && !state.node.pubsub.directory.wants_events()
             && !state.has_monitors()

@@ -180,6 +180,9 @@ impl Session {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return self.reject(state, &Failure::text(text));
         }
+        if let Err(failure) = state.check_queued_replicas(&multi.transaction) {
+            return self.reject(state, &failure.for_exec());
+        }
         if !self.client.user.has_all_permissions() {
             self.recheck_permissions(state, &mut multi.transaction);
         }

@@ -1,11 +1,12 @@
 //! Hints for operators who pass Redis or Valkey flags, or a `redis.conf`.
 
 /// Redis options and their GridKV equivalents.
-const EQUIVALENTS: [(&str, &str); 27] = [
+const EQUIVALENTS: [(&str, &str); 31] = [
     ("aclfile", "--acl-file FILE"),
     ("appendfsync", "--durability commit|interval:1s|none"),
     ("appendonly", "--storage file|memory"),
     ("bind", "--listen HOST:PORT"),
+    ("busy-reply-threshold", "--script-kill-threshold TIME"),
     ("cluster-announce-ip", "--announce HOST:PORT"),
     ("cluster-enabled", "--cluster HOST:PORT"),
     ("dbfilename", "gridkv import FILE"),
@@ -13,9 +14,11 @@ const EQUIVALENTS: [(&str, &str); 27] = [
     ("io-threads", "--cores N"),
     ("latency-monitor-threshold", "--latency-threshold TIME"),
     ("loglevel", "--log FILTER"),
+    ("lua-time-limit", "--script-kill-threshold TIME"),
     ("maxclients", "--max-clients N"),
     ("maxmemory", "--max-memory SIZE"),
     ("maxmemory-policy", "--eviction POLICY"),
+    ("min-replicas-to-write", "--min-replicas N"),
     ("notify-keyspace-events", "--keyspace-events FLAGS"),
     ("port", "--listen HOST:PORT"),
     ("proto-max-bulk-len", "--max-value SIZE"),
@@ -28,6 +31,7 @@ const EQUIVALENTS: [(&str, &str); 27] = [
     ("tls-cert-file", "--tls-cert FILE"),
     ("tls-key-file", "--tls-key FILE"),
     ("tls-port", "--tls-listen HOST:PORT"),
+    ("tracking-table-max-keys", "--max-tracked-reads N"),
     ("unixsocket", "--listen unix:PATH"),
 ];
 

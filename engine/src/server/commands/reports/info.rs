@@ -276,6 +276,7 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "pubsub_patterns", directory.topic_count(TopicKind::Pattern));
     field(report, "pubsubshard_channels", directory.topic_count(TopicKind::Shard));
     field(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
+    field(report, "tracking_total_keys", data.totals.all.tracked_key_count);
     field(report, "tracking_total_items", data.totals.all.tracked_read_count);
     field(report, "tracking_total_prefixes", data.totals.all.tracked_prefix_count);
     field(report, "total_error_replies", counters.errors.total);
