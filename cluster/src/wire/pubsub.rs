@@ -26,6 +26,14 @@ pub enum TopicKind {
     Events,
 }
 
+impl TopicKind {
+    /// Returns true if clients can ask for the number of subscribers, so that nodes exchange it.
+    #[must_use]
+    pub const fn is_counted(self) -> bool {
+        matches!(self, Self::Channel | Self::Pattern | Self::Shard)
+    }
+}
+
 /// The target of a subscription: a channel, a pattern or key changes. Equal names of different
 /// kinds are unrelated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -119,6 +127,8 @@ pub enum PeerMessage {
     Numbered(Position, u32, Vec<u8>),
     /// An encoded message of another kind, which a third member passes on.
     Relayed(Ends, Vec<u8>),
+    /// Like [`PeerMessage::Interest`], with the sender's number of subscriptions to each topic.
+    CountedInterest(Position, Vec<(Topic, u32)>),
 }
 
 /// The sender and the receiver of a relayed message.
@@ -189,6 +199,7 @@ pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 7]) {
     ];
     let topics = kinds.map(|kind| (Topic { kind, name: b"n".to_vec() }, true)).to_vec();
     let head = ChangesHeader { position, core: 1, core_count: 3, wall_ms: 5 };
+    let counted = Topic { kind: TopicKind::Pattern, name: b"n*".to_vec() };
     let messages = vec![
         PeerMessage::Messages(batch),
         PeerMessage::Interest(position, topics),
@@ -196,6 +207,7 @@ pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 7]) {
         PeerMessage::Changes(head, Vec::new()),
         PeerMessage::Numbered(position, 4, vec![1]),
         PeerMessage::Relayed(Ends { from: 1, to: 2, token: 3 }, vec![1]),
+        PeerMessage::CountedInterest(position, vec![(counted, 3)]),
     ];
     (messages, entries)
 }

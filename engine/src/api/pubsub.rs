@@ -102,8 +102,8 @@ const fn check_name(name: &[u8], max_bytes: usize) -> Result<(), Error> {
 
 impl Handle {
     /// Publishes a message to the subscribers of a channel: in this process, on client connections
-    /// and on other nodes. Returns the number of subscribers on this node. Applies backpressure
-    /// while the core has many unsent messages.
+    /// and on other nodes. Returns the number of subscribers on all reachable nodes. Applies
+    /// backpressure while the core has many unsent messages.
     ///
     /// Delivery is at most once: messages are not stored, and those for an unreachable node are
     /// dropped. Messages from one caller on one channel stay in order.
@@ -149,10 +149,10 @@ impl Handle {
         let publish = move |state: &mut CoreState| {
             let routing = &mut state.routing;
             let mut publisher = Publisher::default();
-            let count =
+            let receivers =
                 routing.router.publish(&mut publisher, TopicKind::Channel, &channel, &payload);
             // The receiver may have been dropped.
-            let reply = move |_: &mut CoreState| _ = sender.send(count);
+            let reply = move |_: &mut CoreState| _ = sender.send(receivers.cluster);
             if routing.router.is_congested() {
                 routing.throttled.push(Box::new(reply));
             } else {

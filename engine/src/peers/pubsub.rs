@@ -12,10 +12,11 @@ use gridkv_cluster::model::archive::aligned;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_RELAY;
 use gridkv_cluster::wire::frame::Kind;
-use gridkv_cluster::wire::pubsub::{ArchivedPeerMessage, Ends, keep};
+use gridkv_cluster::wire::pubsub::{ArchivedPeerMessage, Ends, Position, Topic, keep};
 use gridkv_cluster::{NodeId, Now, ShardRange, Token};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
+use gridkv_core::pubsub::announcer::with_counts;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
 use gridkv_core::pubsub::streams::{IncomingStreams, OutgoingStream};
@@ -179,7 +180,10 @@ impl PeerHost {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.local).collect()
             };
             let alive: Option<BTreeSet<NodeId>> = member_state(core).map(live_peers);
-            let recent = alive.as_ref().map(|it| announcer.recent_peers(now.at, it));
+            if let Some(state) = member_state(core) {
+                announcer.set_protocol(directory, state.topology.version);
+            }
+            let recent = alive.as_ref().map(|it| announcer.on_alive(now.at, directory, it));
             let announce = |to, message: &PeerMessage| {
                 alive.iter().any(|it| it.contains(&to)) && send(links, core, to, message)
             };
@@ -217,6 +221,23 @@ impl PeerHost {
         }
     }
 
+    /// Applies a subscription update of the member `from`, and acknowledges it.
+    fn on_interest(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        position: Position,
+        topics: Vec<(Topic, u32)>,
+    ) {
+        let (state, Some(cluster), _) = self.peer_parts() else { return };
+        let Some(announcer) = &mut cluster.announcer else { return };
+        let directory = &state.node.pubsub.directory;
+        if let Some(reply) = announcer.on_interest(now.at, directory, from, position, topics) {
+            send(&mut cluster.links, &state.core, from, &reply);
+        }
+        cluster.has_announcer_input = true;
+    }
+
     /// Handles a pub/sub message from the member `from`.
     pub(super) fn on_pubsub_message(
         &mut self,
@@ -225,7 +246,7 @@ impl PeerHost {
         message: &ArchivedPeerMessage,
     ) {
         let (state, Some(cluster), _) = self.peer_parts() else { return };
-        let CoreState { core, routing, node, .. } = state;
+        let CoreState { routing, node, .. } = state;
         match (message, &mut cluster.announcer) {
             (ArchivedPeerMessage::Messages(entries), _) => routing.router.on_peer_messages(entries),
             (ArchivedPeerMessage::Numbered(position, age_ms, entries), _) => {
@@ -239,13 +260,11 @@ impl PeerHost {
                 let has_gap = node.gap_detector().on_batch(now.wall, from, keep(head));
                 routing.router.invalidate((!has_gap).then_some(entries));
             }
-            (ArchivedPeerMessage::Interest(position, topics), Some(announcer)) => {
-                let (directory, position) = (&node.pubsub.directory, keep(position));
-                let reply = announcer.on_interest(now.at, directory, from, position, keep(topics));
-                if let Some(reply) = reply {
-                    send(&mut cluster.links, core, from, &reply);
-                }
-                cluster.has_announcer_input = true;
+            (ArchivedPeerMessage::Interest(position, topics), _) => {
+                self.on_interest(now, from, keep(position), with_counts(keep(topics)));
+            }
+            (ArchivedPeerMessage::CountedInterest(position, topics), _) => {
+                self.on_interest(now, from, keep(position), keep(topics));
             }
             (ArchivedPeerMessage::InterestAck(position, is_accepted), Some(announcer)) => {
                 announcer.on_ack(now.at, from, keep(position), *is_accepted);

@@ -43,6 +43,7 @@ mod secret;
 mod security;
 mod sentinel;
 mod single_database;
+mod subscriber_counts;
 mod suspension;
 mod traces;
 mod transactions;

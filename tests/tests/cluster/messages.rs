@@ -16,8 +16,7 @@ fn messages_travel_only_to_nodes_with_subscribers() {
     // A confirmed subscription misses no messages.
     for number in 0..30 {
         subscriber.cmd(&format!("SUBSCRIBE c{number}"));
-        // The reply counts only the subscribers on the publisher's node.
-        assert_eq!(publisher.cmd_text(&format!("PUBLISH c{number} m")), "0");
+        assert_eq!(publisher.cmd_text(&format!("PUBLISH c{number} m")), "1");
         assert_eq!(subscriber.reply_text(), format!("message c{number} m"));
     }
     let before = cluster.members[2].metric(BYTES_IN);
@@ -25,7 +24,7 @@ fn messages_travel_only_to_nodes_with_subscribers() {
     (0..50).for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
     for number in 0..50 {
         assert!(subscriber.reply_text() == format!("message c0 {number}{payload}"));
-        assert_eq!(publisher.reply_text(), "0");
+        assert_eq!(publisher.reply_text(), "1");
     }
     assert!(cluster.members[2].metric(BYTES_IN) - before < 1_000_000);
     // Publish from a single-key transaction, which may execute on any node, and from a
@@ -53,7 +52,7 @@ fn restarted_node_learns_of_subscriptions() {
     cluster.members[2].start();
     let mut publisher = cluster.members[2].connect();
     wait_for("a message arrives", || {
-        publisher.cmd_text("PUBLISH c1 m") == "0" && !subscriber.has_no_input()
+        publisher.cmd_text("PUBLISH c1 m") == "1" && !subscriber.has_no_input()
     });
 }
 
@@ -71,7 +70,7 @@ fn messages_right_after_a_restart_arrive() {
         publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
         // If the first messages were lost, this one arrives in their place.
         wait_for("a message arrives", || {
-            publisher.cmd_text("PUBLISH c last") == "0" && !subscriber.has_no_input()
+            publisher.cmd_text("PUBLISH c last") == "1" && !subscriber.has_no_input()
         });
         for expected in ["plain", "script", "transaction"] {
             assert_eq!(subscriber.reply_text(), format!("message c {expected}"));

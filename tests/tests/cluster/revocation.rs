@@ -49,7 +49,10 @@ fn resumed_member_serves_no_deleted_user() {
     clients[4].send_raw(&encode_line("BLPOP jobs 0"));
     wait_for_blocked(&mut clients[0], 1);
     cluster.members[2].pause();
-    check_replies(&mut admin, "ACL DELUSER old => 1; PUBLISH news m => 0; RPUSH jobs a => 1");
+    check_replies(&mut admin, "ACL DELUSER old => 1");
+    // The subscriber is counted until its member is declared dead.
+    assert!(matches!(&admin.cmd_text("PUBLISH news m")[..], "0" | "1"));
+    check_replies(&mut admin, "RPUSH jobs a => 1");
     for (client, request) in clients.iter_mut().zip([CREATE, "SET k v", "LRANGE jobs 0 0"]) {
         client.send_raw(&encode_line(request));
     }

@@ -231,8 +231,8 @@ impl<'s> TxnScope<'s> {
         result
     }
 
-    /// Buffers a message until the writes commit. Returns the number of its subscribers on this
-    /// node.
+    /// Buffers a message until the writes commit. Returns the number of its subscribers in the
+    /// cluster, which does not depend on the node that runs the transaction.
     fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
         crate::pubsub::check_channel(channel)?;
         self.size_error(self.published.len() + channel.len() + payload.len())
@@ -240,7 +240,7 @@ impl<'s> TxnScope<'s> {
         Entry::Message { kind, channel, payload }.encode(&mut self.published);
         let (audience, steps) = self.changed_keys().directory().audience(kind, channel);
         self.budget().add_time(Duration::from_nanos(steps));
-        Ok(audience.count)
+        Ok(audience.receivers().cluster)
     }
 
     fn changed_keys(&self) -> &ChangedKeys {

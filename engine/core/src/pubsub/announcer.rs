@@ -1,4 +1,5 @@
-//! Announces this node's subscribed topics to each peer, over links that may lose messages.
+//! Announces this node's subscribed topics, and their numbers of subscriptions, to each peer, over
+//! links that may lose messages.
 //!
 //! A peer receives a series of numbered updates, one at a time, and each is retransmitted until it
 //! is acknowledged. A peer that has lost the series, because it restarted or declared this node
@@ -8,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use gridkv_cluster::wire::VERSION_COUNTED;
 use gridkv_cluster::wire::pubsub::{PeerMessage, Position, Topic, TopicKind};
 use gridkv_cluster::{Instant, NodeId};
 
-use super::directory::{Directory, UPDATE_BYTES_MAX, update_bytes};
+use super::directory::{Coverage, Directory, UPDATE_BYTES_MAX, update_bytes};
 use super::streams::RETENTION;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
@@ -21,11 +23,36 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// their names.
 const CHANGED_BYTES_MAX: usize = 8 << 20;
 
+const KINDS: [TopicKind; 6] = [
+    TopicKind::Channel,
+    TopicKind::Pattern,
+    TopicKind::Shard,
+    TopicKind::Changes,
+    TopicKind::Key,
+    TopicKind::Events,
+];
+
+/// Converts the topics of a [`PeerMessage::Interest`]. Its sender counts as one subscriber of each.
+pub fn with_counts(topics: Vec<(Topic, bool)>) -> Vec<(Topic, u32)> {
+    topics.into_iter().map(|(topic, is_subscribed)| (topic, is_subscribed.into())).collect()
+}
+
+/// Returns the topics that have subscribers on this node.
+fn local_topics(directory: &Directory) -> BTreeSet<Topic> {
+    let mut topics = BTreeSet::new();
+    for kind in KINDS {
+        directory.for_each_topic(kind, Coverage::Node, |name| {
+            topics.insert(Topic { kind, name: name.to_vec() });
+        });
+    }
+    topics
+}
+
 /// An update that the peer has not acknowledged yet.
 #[derive(Debug, Default)]
 struct Update {
-    /// Each topic has a flag that is true if this node subscribes to it.
-    topics: Vec<(Topic, bool)>,
+    /// Each topic has its number of subscriptions on this node.
+    topics: Vec<(Topic, u32)>,
     /// The interest version that the peer knows in full once it has this update.
     completed_version: Option<u64>,
 }
@@ -62,12 +89,20 @@ pub struct Announcer {
     last_series: u64,
     /// The directory's interest version as of the last changes taken from it.
     version: u64,
+    /// The protocol version that all members support.
+    protocol: u16,
 }
 
 impl Announcer {
     /// Creates an announcer. `seed` must differ from run to run.
     pub const fn new(seed: u64) -> Self {
-        Self { peers: BTreeMap::new(), seen_at: BTreeMap::new(), last_series: seed, version: 0 }
+        Self {
+            peers: BTreeMap::new(),
+            seen_at: BTreeMap::new(),
+            last_series: seed,
+            version: 0,
+            protocol: 0,
+        }
     }
 
     /// Returns true if [`Announcer::run_iteration`] has changes to send.
@@ -76,11 +111,30 @@ impl Announcer {
         directory.interest_version() != self.version
     }
 
-    /// Returns the peers that are `alive`, or were so recently that messages are still kept for them.
-    pub fn recent_peers(&mut self, now: Instant, alive: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    /// Sets the protocol version that all members support. When it begins to allow counts, the
+    /// current topics are announced again.
+    pub fn set_protocol(&mut self, directory: &Directory, protocol: u16) {
+        if self.protocol < VERSION_COUNTED && protocol >= VERSION_COUNTED {
+            let mut topics = local_topics(directory);
+            topics.retain(|topic| topic.kind.is_counted());
+            self.peers.values_mut().for_each(|peer| peer.unsent.extend(topics.iter().cloned()));
+        }
+        self.protocol = protocol;
+    }
+
+    /// Records the peers that are `alive`, whose subscriptions alone are counted. Returns them, and
+    /// those that were alive so recently that messages are still kept for them.
+    pub fn on_alive(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        alive: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         self.seen_at.extend(alive.iter().map(|node| (*node, now)));
         self.seen_at.retain(|_, at| now < *at + RETENTION);
-        self.seen_at.keys().copied().collect()
+        let recent: BTreeSet<NodeId> = self.seen_at.keys().copied().collect();
+        directory.set_dead(&recent - alive);
+        recent
     }
 
     /// Sends the updates that are due to `members`, the recent peers. `members` is `None` while this
@@ -118,7 +172,13 @@ impl Announcer {
                 self.last_series = self.last_series.wrapping_add(1);
                 PeerState::new(self.last_series, now, directory)
             });
-            if let Some(update) = peer.poll_update(now, directory, self.version) {
+            if let Some(topics) = peer.poll_update(now, directory, self.version) {
+                let update = if self.protocol >= VERSION_COUNTED {
+                    PeerMessage::CountedInterest(peer.position, topics)
+                } else {
+                    let flags = topics.into_iter().map(|(topic, count)| (topic, count > 0));
+                    PeerMessage::Interest(peer.position, flags.collect())
+                };
                 peer.is_unreachable = !send(*node, &update);
             }
         }
@@ -136,7 +196,7 @@ impl Announcer {
         directory: &Directory,
         from: NodeId,
         position: Position,
-        topics: Vec<(Topic, bool)>,
+        topics: Vec<(Topic, u32)>,
     ) -> Option<PeerMessage> {
         if !directory.is_reachable(from) {
             return None;
@@ -170,29 +230,17 @@ impl Announcer {
 
 impl PeerState {
     fn new(series: u64, now: Instant, directory: &Directory) -> Self {
-        let mut unsent = BTreeSet::new();
-        for kind in [
-            TopicKind::Channel,
-            TopicKind::Pattern,
-            TopicKind::Shard,
-            TopicKind::Changes,
-            TopicKind::Key,
-            TopicKind::Events,
-        ] {
-            directory.for_each_topic(kind, |name| {
-                unsent.insert(Topic { kind, name: name.to_vec() });
-            });
-        }
         let position = Position { series, sequence: 0 };
-        Self { position, unsent, due_at: Some(now), ..Self::default() }
+        Self { position, unsent: local_topics(directory), due_at: Some(now), ..Self::default() }
     }
 
+    /// Returns the topics of the update at `self.position`, if it must be sent now.
     fn poll_update(
         &mut self,
         now: Instant,
         directory: &Directory,
         version: u64,
-    ) -> Option<PeerMessage> {
+    ) -> Option<Vec<(Topic, u32)>> {
         if self.restarts_at.is_some() {
             return None;
         }
@@ -203,8 +251,8 @@ impl PeerState {
                 && let Some(topic) = self.unsent.pop_first()
             {
                 bytes += update_bytes(&topic);
-                let is_subscribed = directory.subscriber_count(topic.kind, &topic.name) > 0;
-                topics.push((topic, is_subscribed));
+                let count = directory.subscriber_count(topic.kind, &topic.name, Coverage::Node);
+                topics.push((topic, u32::try_from(count).unwrap_or(u32::MAX)));
             }
             self.has_topics |= !topics.is_empty();
             self.position.sequence += 1;
@@ -221,6 +269,6 @@ impl PeerState {
             self.position.sequence += 1;
             Update::default()
         });
-        Some(PeerMessage::Interest(self.position, update.topics.clone()))
+        Some(update.topics.clone())
     }
 }

@@ -12,6 +12,11 @@
 //!
 //! A reachable peer whose subscriptions have not arrived yet counts as subscribed to every channel.
 //! This is the state after either node starts, and after a peer was considered dead.
+//!
+//! # Counts
+//!
+//! Peers announce how many subscriptions they have to each topic, so counting the subscribers of the
+//! cluster takes no message. The counts omit the subscriptions of unknown and of dead peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -47,7 +52,7 @@ pub(super) const fn update_bytes(topic: &Topic) -> usize {
 }
 
 /// Returns true if an update is not full, which means that its sender had no more topics to send.
-fn completes_interest(update: &[(Topic, bool)]) -> bool {
+fn completes_interest(update: &[(Topic, u32)]) -> bool {
     update.iter().map(|(topic, _)| update_bytes(topic)).sum::<usize>() < UPDATE_BYTES_MAX
 }
 
@@ -75,19 +80,50 @@ pub struct Audience {
     pub cores: SmallVec<[(usize, usize); 2]>,
     /// Subscriptions of the embedded API.
     pub listeners: Vec<Arc<dyn Listener>>,
-    /// Other nodes.
-    pub nodes: SmallVec<[NodeId; 2]>,
+    /// Other nodes, each with the number of its subscriptions.
+    pub nodes: SmallVec<[(NodeId, u32); 2]>,
+    /// The number of subscriptions on the other nodes that are alive. Only
+    /// [`Directory::audience`] sets it.
+    remote_count: usize,
     /// True while this node is not a member of its cluster, so that `nodes` is unknown.
     pub is_joining: bool,
 }
 
-/// Selects cores by their index. Subscriptions of the embedded API count as those of core 0.
-pub type CoreFilter<'a> = &'a dyn Fn(usize) -> bool;
+/// The subscriptions that a query covers.
+#[derive(Clone, Copy)]
+pub enum Coverage<'a> {
+    /// Those of this node and of all members that are alive.
+    Cluster,
+    /// Those of this node.
+    Node,
+    /// Those of the cores whose index passes this test. Subscriptions of the embedded API count as
+    /// those of core 0.
+    Cores(&'a dyn Fn(usize) -> bool),
+}
+
+impl Debug for Coverage<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Cluster => "Cluster",
+            Self::Node => "Node",
+            Self::Cores(_) => "Cores",
+        })
+    }
+}
+
+/// The numbers of subscriptions that a message is sent to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Receivers {
+    /// Those of this node.
+    pub node: usize,
+    /// Those of this node and of all members that are alive.
+    pub cluster: usize,
+}
 
 impl Audience {
-    fn count_on(&self, is_selected: CoreFilter<'_>) -> usize {
-        let all = self.cores.iter().copied().chain([(0, self.listeners.len())]);
-        all.filter(|(core, _)| is_selected(*core)).map(|(_, count)| count).sum()
+    /// Returns the numbers of subscriptions in the result of [`Directory::audience`].
+    pub const fn receivers(&self) -> Receivers {
+        Receivers { node: self.count, cluster: self.count + self.remote_count }
     }
 
     fn add_clients(&mut self, core: usize, count: usize) {
@@ -97,15 +133,16 @@ impl Audience {
         }
     }
 
-    fn add_node(&mut self, node: NodeId) {
-        if !self.nodes.contains(&node) {
-            self.nodes.push(node);
+    fn add_node(&mut self, node: NodeId, count: u32) {
+        match self.nodes.iter_mut().find(|(id, _)| *id == node) {
+            Some((_, existing)) => *existing = existing.saturating_add(count),
+            None => self.nodes.push((node, count)),
         }
     }
 
     fn merge(&mut self, other: &Self) {
         other.cores.iter().for_each(|(core, count)| self.add_clients(*core, *count));
-        other.nodes.iter().for_each(|node| self.add_node(*node));
+        other.nodes.iter().for_each(|(node, count)| self.add_node(*node, *count));
         self.listeners.extend_from_slice(&other.listeners);
     }
 }
@@ -141,55 +178,76 @@ struct Table {
     peers: BTreeMap<NodeId, PeerInterest>,
     /// The reachable other members; `None` unless this node is a member.
     members: Option<BTreeSet<NodeId>>,
+    /// Those of `members` that are considered dead. Messages are kept for them, but their
+    /// subscriptions are not counted.
+    dead: BTreeSet<NodeId>,
     /// For each node that tracks changed keys, a number that identifies when it started.
     /// `last_tracking_epoch` is the last number issued.
     tracking_epochs: BTreeMap<NodeId, u64>,
     last_tracking_epoch: u64,
-    /// In a cluster, the topics that gained their first or lost their last local subscriber since
-    /// the announcer last took them.
+    /// In a cluster, the topics whose local subscribers have changed since the announcer last took
+    /// them.
     unannounced: BTreeSet<Topic>,
     /// The changes to the [`KeyFilter`] that the current update has caused: 1 or -1 each.
     filter_changes: Vec<(Slot, i32)>,
 }
 
 impl Table {
-    /// Applies `change`. Returns true if the topic gained its first or lost its last local
-    /// subscriber.
+    /// Applies `change`. Returns true if peers must learn of it: the topic has gained its first or
+    /// lost its last local subscriber, or it is counted and their number has changed.
     fn update(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
         let topics = &mut self.topics[topic.kind as usize];
         let old_len = topics.len();
         let audience = topics.entry(topic.name.clone()).or_default();
-        let was_subscribed = audience.count > 0;
+        let old_count = audience.count;
         change(audience);
-        let is_subscribed = audience.count > 0;
-        if !is_subscribed && audience.nodes.is_empty() {
+        let count = audience.count;
+        if count == 0 && audience.nodes.is_empty() {
             topics.remove(&topic.name);
         }
         if topic.kind == TopicKind::Key && topics.len() != old_len {
             self.filter_changes
                 .push((self.database_zero.slot(&topic.name), topics.len().cmp(&old_len) as i32));
         }
-        was_subscribed != is_subscribed
+        count != old_count && (topic.kind.is_counted() || count == 0 || old_count == 0)
     }
 
-    fn set_peer(&mut self, node: NodeId, topic: &Topic, is_subscribed: bool) {
+    fn remote_count(&self, audience: &Audience) -> usize {
+        let alive = audience.nodes.iter().filter(|(node, _)| !self.dead.contains(node));
+        alive.map(|(_, count)| *count as usize).sum()
+    }
+
+    fn count(&self, audience: &Audience, coverage: Coverage<'_>) -> usize {
+        match coverage {
+            Coverage::Cluster => audience.count + self.remote_count(audience),
+            Coverage::Node => audience.count,
+            Coverage::Cores(is_selected) => {
+                let all = audience.cores.iter().copied().chain([(0, audience.listeners.len())]);
+                all.filter(|(core, _)| is_selected(*core)).map(|(_, count)| count).sum()
+            }
+        }
+    }
+
+    fn set_peer(&mut self, node: NodeId, topic: &Topic, count: u32) {
         if topic.kind == TopicKind::Changes {
             self.last_tracking_epoch += 1;
-            if is_subscribed {
+            if count > 0 {
                 self.tracking_epochs.insert(node, self.last_tracking_epoch);
             } else {
                 self.tracking_epochs.remove(&node);
             }
         }
-        self.update(topic, |audience| match is_subscribed {
-            true => audience.add_node(node),
-            false => audience.nodes.retain(|it| *it != node),
+        self.update(topic, |audience| {
+            audience.nodes.retain(|(id, _)| *id != node);
+            if count > 0 {
+                audience.add_node(node, count);
+            }
         });
     }
 
     fn remove_peer(&mut self, node: NodeId) {
         let peer = self.peers.remove(&node).unwrap_or_default();
-        peer.topics.iter().for_each(|topic| self.set_peer(node, topic, false));
+        peer.topics.iter().for_each(|topic| self.set_peer(node, topic, 0));
     }
 }
 
@@ -199,8 +257,8 @@ pub struct Directory {
     is_clustered: bool,
     table: RwLock<Table>,
     version: AtomicU64,
-    /// Counts the changes to this node's set of topics. `confirmed_version` is the latest change
-    /// that all peers know.
+    /// Counts the changes that this node announces. `confirmed_version` is the latest change that
+    /// all peers know.
     interest_version: AtomicU64,
     confirmed_version: AtomicU64,
     /// True if a client of this node uses client-side caching. `is_tracked` covers the clients of
@@ -395,6 +453,7 @@ impl Directory {
     pub fn audience(&self, kind: TopicKind, name: &[u8]) -> (Audience, u64) {
         let table = self.read();
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
+        audience.remote_count = table.remote_count(&audience);
         let mut spent = 0;
         if kind == TopicKind::Channel {
             let patterns = &table.topics[TopicKind::Pattern as usize];
@@ -404,49 +463,47 @@ impl Directory {
                 let mut steps = allowed;
                 let is_match = glob::matches_within(pattern, name, &mut steps);
                 spent += allowed - steps;
-                audience.count += if is_match == Some(true) { subscribers.count } else { 0 };
+                if is_match == Some(true) {
+                    audience.count += subscribers.count;
+                    audience.remote_count += table.remote_count(subscribers);
+                }
                 if is_match != Some(false) {
                     audience.merge(subscribers);
                 }
             }
         }
-        if !matches!(kind, TopicKind::Changes | TopicKind::Key | TopicKind::Events)
-            && self.is_clustered
-        {
+        if kind.is_counted() && self.is_clustered {
             audience.is_joining = table.members.is_none();
             let is_synced = |node: &NodeId| table.peers.get(node).is_some_and(|it| it.is_synced);
             for node in table.members.iter().flatten().filter(|node| !is_synced(node)) {
-                audience.add_node(*node);
+                audience.add_node(*node, 0);
             }
         }
         (audience, spent)
     }
 
-    /// Returns the number of subscriptions to exactly this topic on this node.
-    pub fn subscriber_count(&self, kind: TopicKind, name: &[u8]) -> usize {
-        self.read().topics[kind as usize].get(name).map_or(0, |it| it.count)
+    /// Returns the number of subscriptions to exactly this topic.
+    pub fn subscriber_count(&self, kind: TopicKind, name: &[u8], coverage: Coverage<'_>) -> usize {
+        let table = self.read();
+        table.topics[kind as usize].get(name).map_or(0, |it| table.count(it, coverage))
     }
 
-    /// Like [`Directory::subscriber_count`], for the subscriptions on some cores.
-    pub fn subscriber_count_on(
+    /// Visits, in order, the topics of `kind` that have subscribers.
+    pub fn for_each_topic(
         &self,
         kind: TopicKind,
-        name: &[u8],
-        cores: CoreFilter<'_>,
-    ) -> usize {
-        self.read().topics[kind as usize].get(name).map_or(0, |it| it.count_on(cores))
-    }
-
-    /// Like [`Directory::for_each_topic`], for the subscriptions on some cores.
-    pub fn for_each_topic_on(
-        &self,
-        kind: TopicKind,
-        cores: CoreFilter<'_>,
+        coverage: Coverage<'_>,
         mut visit: impl FnMut(&[u8]),
     ) {
         let table = self.read();
         let topics = table.topics[kind as usize].iter();
-        topics.filter(|(_, it)| it.count_on(cores) > 0).for_each(|(name, _)| visit(name));
+        topics.filter(|(_, it)| table.count(it, coverage) > 0).for_each(|(name, _)| visit(name));
+    }
+
+    /// Returns the number of topics of `kind` that have subscribers.
+    pub fn topic_count(&self, kind: TopicKind, coverage: Coverage<'_>) -> usize {
+        let table = self.read();
+        table.topics[kind as usize].values().filter(|it| table.count(it, coverage) > 0).count()
     }
 
     /// Returns the nodes that track changed keys, each with a number that changes when the node
@@ -455,17 +512,7 @@ impl Directory {
         self.read().tracking_epochs.clone()
     }
 
-    /// Returns the number of topics of `kind` that have subscribers on this node.
-    pub fn topic_count(&self, kind: TopicKind) -> usize {
-        self.read().topics[kind as usize].values().filter(|it| it.count > 0).count()
-    }
-
-    /// Visits, in order, the topics of `kind` that have subscribers on this node.
-    pub fn for_each_topic(&self, kind: TopicKind, visit: impl FnMut(&[u8])) {
-        self.for_each_topic_on(kind, &|_| true, visit);
-    }
-
-    /// Returns the number of changes to this node's set of topics. Always 0 outside a cluster.
+    /// Returns the number of changes that this node must announce. Always 0 outside a cluster.
     #[inline]
     pub fn interest_version(&self) -> u64 {
         self.interest_version.load(Ordering::Acquire)
@@ -494,7 +541,7 @@ impl Directory {
         &self,
         node: NodeId,
         position: Position,
-        topics: Vec<(Topic, bool)>,
+        topics: Vec<(Topic, u32)>,
     ) -> bool {
         // Only the announcer changes `peers`, so this reading stays valid without the lock.
         let last = self.read().peers.get(&node).map(|peer| peer.position);
@@ -513,9 +560,9 @@ impl Directory {
             let mut peer = table.peers.remove(&node).unwrap_or_default();
             peer.position = position;
             peer.is_synced |= completes_interest(&topics);
-            for (topic, is_subscribed) in topics {
-                table.set_peer(node, &topic, is_subscribed);
-                if is_subscribed {
+            for (topic, count) in topics {
+                table.set_peer(node, &topic, count);
+                if count > 0 {
                     peer.topics.insert(topic);
                 } else {
                     peer.topics.remove(&topic);
@@ -534,6 +581,13 @@ impl Directory {
     /// Returns true if messages are sent to this peer.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         self.read().members.as_ref().is_some_and(|members| members.contains(&node))
+    }
+
+    /// Sets the members whose subscriptions are not counted.
+    pub(super) fn set_dead(&self, dead: BTreeSet<NodeId>) {
+        if self.read().dead != dead {
+            self.write(|table| table.dead = dead);
+        }
     }
 
     /// Sets the reachable other members, and forgets the topics of all other nodes.

@@ -22,7 +22,7 @@ use gridkv_cluster::wire::pubsub::{ChangesHeader, Entry, PeerMessage, Position, 
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
-use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT};
+use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT, Receivers};
 use super::gaps::HEARTBEAT_INTERVAL;
 use super::reserve::Reserve;
 use super::waiters::Waiter;
@@ -344,16 +344,16 @@ impl Router {
         audience
     }
 
-    /// Sends a message to all its subscribers. Returns the number of subscribers on this node.
+    /// Sends a message to all its subscribers. Returns their numbers.
     pub fn publish(
         &mut self,
         publisher: &mut Publisher,
         kind: TopicKind,
         channel: &[u8],
         payload: &[u8],
-    ) -> usize {
+    ) -> Receivers {
         if channel == SWITCH_MASTER {
-            return 0;
+            return Receivers::default();
         }
         // The events of earlier commands come first.
         self.send_events();
@@ -367,7 +367,7 @@ impl Router {
         } else {
             self.dropped_count += 1;
         }
-        audience.count
+        audience.receivers()
     }
 
     /// Sends a message from the server itself to the subscribers on this node.
@@ -376,7 +376,7 @@ impl Router {
     }
 
     fn send_to_peers(&mut self, audience: &Audience, entry: Entry<'_>, bytes: usize) {
-        for node in &audience.nodes {
+        for (node, _) in &audience.nodes {
             entry.encode(self.peer_messages.entry(*node).or_default());
             self.budget.add(bytes);
         }
@@ -568,7 +568,7 @@ impl Router {
             self.streams.retain(|node, _| epochs.get(node) == self.tracking_epochs.get(node));
             self.tracking_epochs = epochs;
         }
-        for node in &audience.nodes {
+        for (node, _) in &audience.nodes {
             let (position, due_at) = self.streams.entry(*node).or_insert_with(|| {
                 self.last_series = self.last_series.wrapping_add(1);
                 (Position { series: self.last_series, sequence: 0 }, now.at)

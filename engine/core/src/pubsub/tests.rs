@@ -1,16 +1,17 @@
 //! Tests of the pub/sub components, with message loss and controlled time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::wire::pubsub::{ChangesHeader, Position};
+use gridkv_cluster::wire::{VERSION, VERSION_COUNTED};
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
-use super::announcer::Announcer;
+use super::announcer::{Announcer, with_counts};
 use super::changed::ChangedKeys;
-use super::directory::{Directory, Subscriber};
+use super::directory::{Audience, Coverage, Directory, Receivers, Subscriber};
 use super::gaps::{GapDetector, STALENESS_MAX};
 use super::router::{Delivery, Limits, PublishIntent, Publisher, Router};
 use super::tracking::{Mode, Options, TrackingTable};
@@ -27,29 +28,95 @@ fn channel(number: u8) -> Topic {
 struct Node {
     directory: Directory,
     announcer: Announcer,
-    subscribed: BTreeSet<u8>,
+    /// The number of subscriptions to each channel that has any.
+    subscribed: BTreeMap<u8, u32>,
 }
 
 impl Node {
     fn new(seed: u64) -> Self {
-        let announcer = Announcer::new(seed);
-        Self { directory: Directory::for_cluster(), announcer, subscribed: BTreeSet::new() }
+        Self::with_protocol(seed, VERSION)
     }
 
-    fn toggle(&mut self, number: u8) {
-        if self.subscribed.remove(&number) {
-            self.directory.remove(&channel(number), &Subscriber::Client(0));
-        } else {
-            self.subscribed.insert(number);
-            self.directory.add(&channel(number), Subscriber::Client(0));
-        }
+    fn with_protocol(seed: u64, protocol: u16) -> Self {
+        let (directory, mut announcer) = (Directory::for_cluster(), Announcer::new(seed));
+        announcer.set_protocol(&directory, protocol);
+        Self { directory, announcer, subscribed: BTreeMap::new() }
     }
 
-    fn peer_subscriptions(&self) -> BTreeSet<u8> {
-        (0..8)
-            .filter(|it| !self.directory.audience(TopicKind::Channel, &[*it]).0.nodes.is_empty())
-            .collect()
+    fn subscribe(&mut self, number: u8) {
+        *self.subscribed.entry(number).or_default() += 1;
+        self.directory.add(&channel(number), Subscriber::Client(0));
     }
+
+    fn unsubscribe(&mut self, number: u8) {
+        let Some(count) = self.subscribed.get_mut(&number) else { return };
+        *count -= 1;
+        self.subscribed.retain(|_, count| *count > 0);
+        self.directory.remove(&channel(number), &Subscriber::Client(0));
+    }
+
+    fn audience(&self, number: u8) -> Audience {
+        self.directory.audience(TopicKind::Channel, &[number]).0
+    }
+
+    /// Returns the channels whose messages are sent to the peer, with its numbers of subscriptions.
+    fn peer_subscriptions(&self) -> BTreeMap<u8, u32> {
+        (0..8).filter_map(|it| Some((it, self.audience(it).nodes.first()?.1))).collect()
+    }
+
+    /// Sends the next update of this node, number 2, to node 1, and returns it.
+    fn announce_to(&mut self, peer: &mut Self) -> PeerMessage {
+        let (now, mut sent) = (Instant::ZERO, None);
+        let [first, second] = [1, 2].map(|id| BTreeSet::from([NodeId(id)]));
+        peer.announcer.run_iteration(now, &peer.directory, Some(&second), |_, _| true);
+        self.announcer.run_iteration(now, &self.directory, Some(&first), |_, message| {
+            sent = Some(message.clone());
+            true
+        });
+        let update = sent.expect("an update is due");
+        let (position, topics) = match update.clone() {
+            PeerMessage::Interest(position, topics) => (position, with_counts(topics)),
+            PeerMessage::CountedInterest(position, topics) => (position, topics),
+            other => panic!("{other:?}"),
+        };
+        let ack = peer.announcer.on_interest(now, &peer.directory, NodeId(2), position, topics);
+        assert_eq!(ack, Some(PeerMessage::InterestAck(position, true)));
+        self.announcer.on_ack(now, NodeId(1), position, true);
+        update
+    }
+}
+
+#[test]
+fn counts_include_peers_while_they_are_alive() {
+    let (mut node, mut peer) = (Node::new(1), Node::new(2));
+    let pattern = Topic { kind: TopicKind::Pattern, name: b"*".to_vec() };
+    node.subscribe(0);
+    peer.directory.add(&pattern, Subscriber::Client(0));
+    for count in 1..3 {
+        peer.subscribe(0);
+        peer.announce_to(&mut node);
+        assert_eq!(node.audience(0).receivers(), Receivers { node: 1, cluster: 2 + count });
+    }
+    for (alive, count, pattern_count) in [(Some(2), 3, 1), (None, 1, 0), (Some(2), 3, 1)] {
+        let alive = alive.into_iter().map(NodeId).collect();
+        node.announcer.on_alive(Instant::ZERO, &node.directory, &alive);
+        let directory = &node.directory;
+        assert_eq!(directory.subscriber_count(TopicKind::Channel, &[0], Coverage::Cluster), count);
+        assert_eq!(directory.topic_count(TopicKind::Pattern, Coverage::Cluster), pattern_count);
+        assert_eq!(node.audience(0).receivers().cluster, count + pattern_count);
+        assert_eq!(node.audience(0).nodes.len(), 1, "messages are kept for a dead peer");
+    }
+}
+
+#[test]
+fn counts_are_announced_after_an_upgrade() {
+    let (mut node, mut peer) = (Node::new(1), Node::with_protocol(2, VERSION_COUNTED - 1));
+    (0..3).for_each(|_| peer.subscribe(0));
+    assert!(matches!(peer.announce_to(&mut node), PeerMessage::Interest(..)));
+    assert_eq!(node.audience(0).receivers().cluster, 1);
+    peer.announcer.set_protocol(&peer.directory, VERSION_COUNTED);
+    peer.announce_to(&mut node);
+    assert_eq!(node.audience(0).receivers().cluster, 3);
 }
 
 #[test]
@@ -78,7 +145,7 @@ fn interests_arrive_despite_losses_and_restarts() {
                 let Node { directory, announcer, .. } = &mut nodes[to];
                 match message {
                     _ if has_faults && rng.u8(..4) == 0 => {}
-                    PeerMessage::Interest(position, topics) => {
+                    PeerMessage::CountedInterest(position, topics) => {
                         let ack =
                             announcer.on_interest(now, directory, id_of(1 - to), position, topics);
                         in_flight.extend(ack.map(|ack| (1 - to, ack)));
@@ -95,7 +162,8 @@ fn interests_arrive_despite_losses_and_restarts() {
                     _ if !has_faults => {}
                     0 => *node = Node::new(rng.u64(..)),
                     1 => alive.clear(),
-                    2..20 => node.toggle(rng.u8(..8)),
+                    2..11 => node.subscribe(rng.u8(..8)),
+                    11..25 => node.unsubscribe(rng.u8(..8)),
                     _ => {}
                 }
                 node.announcer.run_iteration(now, &node.directory, Some(&alive), |_, message| {
@@ -115,7 +183,7 @@ fn interests_arrive_despite_losses_and_restarts() {
 #[test]
 fn subscription_waits_only_for_reachable_peers() {
     let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
-    node.toggle(0);
+    node.subscribe(0);
     let Node { directory, mut announcer, .. } = node;
     assert!(!announcer.run_iteration(Instant::ZERO, &directory, Some(&alive), |_, _| true));
     let later = Instant::ZERO + Duration::from_secs(1);
@@ -137,16 +205,7 @@ fn unknown_peer_gets_every_message() {
     node.announcer.run_iteration(now, &node.directory, Some(&members(2)), |_, _| true);
     for _ in 0..2 {
         assert_eq!(node.peer_subscriptions().len(), 8);
-        let mut ack = None;
-        peer.announcer.run_iteration(now, &peer.directory, Some(&members(1)), |_, message| {
-            let PeerMessage::Interest(position, topics) = message.clone() else {
-                panic!("{message:?}")
-            };
-            ack = node.announcer.on_interest(now, &node.directory, NodeId(2), position, topics);
-            true
-        });
-        let Some(PeerMessage::InterestAck(position, true)) = ack else { panic!("{ack:?}") };
-        peer.announcer.on_ack(now, NodeId(1), position, true);
+        peer.announce_to(&mut node);
     }
     assert!(node.peer_subscriptions().is_empty());
 }
@@ -244,9 +303,9 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     router.limits =
         Limits { work: 10_000, publisher_work: 1_000, bytes: 100_000, reserve_bytes: 8_000 };
     let (mut heavy, mut light, payload) = (Publisher::default(), Publisher::default(), [0; 10_000]);
-    assert_eq!(router.publish(&mut heavy, TopicKind::Shard, &[0], &payload), 0);
+    assert_eq!(router.publish(&mut heavy, TopicKind::Shard, &[0], &payload).node, 0);
     assert!(!router.is_congested());
-    assert_eq!(router.publish(&mut heavy, TopicKind::Channel, &[0], &payload), 1);
+    assert_eq!(router.publish(&mut heavy, TopicKind::Channel, &[0], &payload).node, 1);
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
     assert!(router.must_wait(heavy, PublishIntent::Possible));
     assert!(!router.must_wait(light, PublishIntent::Certain));

@@ -2,10 +2,10 @@
 //! session.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use gridkv_core::exec::{integer, is_keyword, text};
 use gridkv_core::pubsub::TopicKind;
+use gridkv_core::pubsub::directory::{Coverage, Directory};
 use gridkv_core::pubsub::router::ClientRef;
 use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::resp::failure::Failure;
@@ -29,14 +29,22 @@ fn topic_kind(call: &SessionCall<'_, '_>) -> TopicKind {
     if is_sharded { TopicKind::Shard } else { TopicKind::Channel }
 }
 
-/// Returns a test for the cores whose subscribers a connection sees. A cluster-aware client adds up
-/// the replies of all core ports, so each subscriber must count for exactly one of them.
-fn visible_cores(call: &SessionCall<'_, '_>) -> impl Fn(usize) -> bool + use<> {
-    let port = call.client.core_port.clone().filter(|_| call.client.scope == Scope::Auto);
-    let node = Arc::clone(&call.state.node);
-    move |core| {
-        port.as_ref()
-            .is_none_or(|it| it.role == Role::Master && it.group == node.router().group_of(core))
+/// Runs `query` on the subscriptions that a connection sees. A cluster-aware client adds up the
+/// replies of all core ports, so each subscriber must count for exactly one of them.
+fn query_visible<T>(
+    call: &SessionCall<'_, '_>,
+    query: impl FnOnce(&Directory, Coverage<'_>) -> T,
+) -> T {
+    let node = &call.state.node;
+    let directory = &node.pubsub.directory;
+    match (call.client.scope, &call.client.core_port) {
+        (Scope::Cluster, _) | (Scope::Auto, None) => query(directory, Coverage::Cluster),
+        (Scope::Node, _) => query(directory, Coverage::Node),
+        (Scope::Auto, Some(port)) => {
+            let is_visible =
+                |core| port.role == Role::Master && port.group == node.router().group_of(core);
+            query(directory, Coverage::Cores(&is_visible))
+        }
     }
 }
 
@@ -55,17 +63,15 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
     // Becomes `None` when the steps run out.
     let mut names = Some(Vec::new());
     let mut steps = LIST_STEPS_MAX;
-    call.state.node.pubsub.directory.for_each_topic_on(
-        topic_kind(call),
-        &visible_cores(call),
-        |name| {
+    query_visible(call, |directory, coverage| {
+        directory.for_each_topic(topic_kind(call), coverage, |name| {
             let Some(matching) = &mut names else { return };
             match glob::matches_within(pattern, name, &mut steps) {
                 Some(is_match) => matching.extend(is_match.then(|| name.to_vec())),
                 None => names = None,
             }
-        },
-    );
+        });
+    });
     let message = "ERR matching the channels against this pattern takes too long";
     call.reply.bulk_array(&names.ok_or_else(|| Failure::text(message))?);
     Ok(())
@@ -74,9 +80,9 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
 /// `PUBSUB NUMSUB [channel ...]`, `PUBSUB SHARDNUMSUB [channel ...]`
 pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(2 * (call.arguments.len() - 2));
-    let (kind, cores) = (topic_kind(call), visible_cores(call));
+    let kind = topic_kind(call);
     for name in &call.arguments[2..] {
-        let count = call.state.node.pubsub.directory.subscriber_count_on(kind, name, &cores);
+        let count = query_visible(call, |it, coverage| it.subscriber_count(kind, name, coverage));
         call.reply.bulk(name);
         call.reply.number(count);
     }
@@ -85,8 +91,7 @@ pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `PUBSUB NUMPAT`
 pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
-    let (directory, mut count) = (&call.state.node.pubsub.directory, 0_usize);
-    directory.for_each_topic_on(TopicKind::Pattern, &visible_cores(call), |_| count += 1);
+    let count = query_visible(call, |it, coverage| it.topic_count(TopicKind::Pattern, coverage));
     call.reply.number(count);
     Ok(())
 }

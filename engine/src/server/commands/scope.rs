@@ -1,5 +1,5 @@
-//! The client state that tasks share with their session: its [`Liveness`], and the scope of `SCAN`,
-//! `KEYS`, `RANDOMKEY` and `DBSIZE`.
+//! The client state that tasks share with their session: its [`Liveness`], and the scope of the
+//! commands that list or count keys, subscribers and clients.
 //!
 //! A client of a main port expects all keys from it. A cluster-aware client queries every master
 //! and combines the results, so a core port covers only the slots that the slot map lists for it.
@@ -20,14 +20,22 @@ use super::transactions::Watches;
 use crate::peers::redis_view::router::{CorePort, Router};
 use crate::peers::redis_view::slot_map::{Role, SlotScope};
 
-/// The keys that these commands cover.
+/// What these commands cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// All keys on a main port, and the keys in its own slots on a core port.
+    /// The cluster on a main port, and that port's own part on a core port.
     Auto,
     Cluster,
-    /// The keys in slots that this node leads.
+    /// The keys in slots that this node leads, and the clients of this node.
     Node,
+}
+
+impl Scope {
+    /// Returns true if a connection to `port`, or else to a main port, sees the clients of all
+    /// members.
+    pub(crate) const fn covers_cluster(self, port: Option<&CorePort>) -> bool {
+        matches!((self, port), (Self::Cluster, _) | (Self::Auto, None))
+    }
 }
 
 /// How long a scan continues for a client that has closed its sending side but may still be

@@ -73,7 +73,7 @@ pub(crate) struct ClientProfile {
     pub(super) writes: Option<Box<ClientWrites>>,
     pub(crate) consistency: Level,
     pub(crate) database: Database,
-    /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
+    /// The scope of its commands that list or count keys, subscribers and clients.
     pub(crate) scope: Scope,
 }
 

@@ -3,7 +3,6 @@
 
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::account::{ENTRY_BYTES, WorkBudget};
-use gridkv_core::commands::strings::len_to_i64;
 use gridkv_core::exec::effects::Effects;
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::Args;
@@ -253,11 +252,11 @@ impl Session {
         if self.awaits_writes(state, *writes_end, None) {
             return false;
         }
-        let count = state.routing.router.publish(&mut self.publisher, *kind, channel, payload);
+        let receivers = state.routing.router.publish(&mut self.publisher, *kind, channel, payload);
         state.core.budget().add(payload.len());
         if let Some(sequence) = *sequence {
             let mut reply = Vec::new();
-            Reply::new(&mut reply, self.client.protocol).integer(len_to_i64(count));
+            Reply::new(&mut reply, self.client.protocol).integer(self.visible_count(receivers));
             self.deliver(state, sequence, PartOutcome::Reply, &reply);
         }
         held.messages.pop_front().is_some()

@@ -4,6 +4,7 @@
 use gridkv_core::commands::strings::len_to_i64;
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::{Command, Flag, Run};
+use gridkv_core::pubsub::directory::Receivers;
 use gridkv_core::pubsub::router::PublishIntent;
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::pubsub::{TopicKind, check_channel};
@@ -49,17 +50,21 @@ impl Session {
             self.confirm_subscription(state, command, kind, Some(name), &mut replies);
             Ok(())
         });
-        // In a cluster, an empty deferred reply holds back the confirmations until the other nodes
-        // know of the subscriptions.
+        self.await_peers(state, names);
+        self.replies.buffer().extend(replies);
+        result.inspect_err(|failure| self.reject(state, failure)).is_ok()
+    }
+
+    /// In a cluster, holds back the following replies with an empty deferred one, until the other
+    /// nodes know of the changed subscriptions.
+    fn await_peers(&mut self, state: &mut ServerState, args: &[&[u8]]) {
         let directory = &state.node.pubsub.directory;
         if directory.confirmed_version() < directory.interest_version() {
-            let reply_position = self.defer_reply(state, Gather::One, 1, names);
+            let reply_position = self.defer_reply(state, Gather::One, 1, args);
             state.when_confirmed(Box::new(move |host: &mut ServerCore| {
                 host.server.deliver_chunks(&mut host.state, reply_position, Vec::new());
             }));
         }
-        self.replies.buffer().extend(replies);
-        result.inspect_err(|failure| self.reject(state, failure)).is_ok()
     }
 
     /// `UNSUBSCRIBE [channel ...]` and its variants, for some of the names. Without any, removes
@@ -69,12 +74,12 @@ impl Session {
         state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
-        names: &[&[u8]],
+        args: &[&[u8]],
     ) -> bool {
-        let removes_all = names.is_empty();
-        let names = match names {
+        let (removes_all, old_counts) = (args.is_empty(), self.client.subscription_counts);
+        let names = match args {
             [] => state.feed.fanout.subscriptions.first_names(self.client.id, kind),
-            _ => names.iter().map(|name| name.to_vec()).collect(),
+            _ => args.iter().map(|name| name.to_vec()).collect(),
         };
         let mut replies = Vec::new();
         if names.is_empty() {
@@ -83,6 +88,9 @@ impl Session {
         for name in names {
             state.feed.unsubscribe(self.client.id, kind, &name);
             self.confirm_subscription(state, command, kind, Some(&name), &mut replies);
+        }
+        if self.client.subscription_counts != old_counts {
+            self.await_peers(state, args);
         }
         self.replies.buffer().extend(replies);
         !removes_all || self.client.subscription_counts[kind as usize] == 0
@@ -116,8 +124,15 @@ impl Session {
         if let Err(failure) = check_channel(args[1]) {
             return self.reject(state, &failure);
         }
-        let count = state.routing.router.publish(&mut self.publisher, kind, args[1], args[2]);
-        self.reply(|reply| reply.integer(len_to_i64(count)));
+        let receivers = state.routing.router.publish(&mut self.publisher, kind, args[1], args[2]);
+        let count = self.visible_count(receivers);
+        self.reply(|reply| reply.integer(count));
+    }
+
+    /// Returns the reply to a publication.
+    pub(super) fn visible_count(&self, receivers: Receivers) -> i64 {
+        let covers_cluster = self.client.scope.covers_cluster(self.client.core_port.as_deref());
+        len_to_i64(if covers_cluster { receivers.cluster } else { receivers.node })
     }
 
     /// Returns the buffer for one push message. The message is deferred if it would otherwise land

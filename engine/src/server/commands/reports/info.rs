@@ -7,6 +7,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::acl::denied::Reason;
 use gridkv_core::exec::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
+use gridkv_core::pubsub::directory::Coverage;
 use gridkv_storage::{LogStats, Stats};
 
 use super::latency::{request_stats, write_command_stats, write_latency_stats};
@@ -272,9 +273,9 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "keyspace_hits", store.hit_count);
     field(report, "keyspace_misses", store.miss_count);
     let directory = &call.handle.node().pubsub.directory;
-    field(report, "pubsub_channels", directory.topic_count(TopicKind::Channel));
-    field(report, "pubsub_patterns", directory.topic_count(TopicKind::Pattern));
-    field(report, "pubsubshard_channels", directory.topic_count(TopicKind::Shard));
+    field(report, "pubsub_channels", directory.topic_count(TopicKind::Channel, Coverage::Node));
+    field(report, "pubsub_patterns", directory.topic_count(TopicKind::Pattern, Coverage::Node));
+    field(report, "pubsubshard_channels", directory.topic_count(TopicKind::Shard, Coverage::Node));
     field(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
     field(report, "tracking_total_keys", data.totals.all.tracked_key_count);
     field(report, "tracking_total_items", data.totals.all.tracked_read_count);
