@@ -51,6 +51,8 @@ pub enum Call {
     Usage,
     /// Report the progress of a write barrier.
     Barrier(Box<BarrierQuery>),
+    /// Run this command on the node's clients.
+    Clients(Box<ClientCommand>),
 }
 
 impl Call {
@@ -66,6 +68,26 @@ impl Call {
                 | Self::Export { .. }
         )
     }
+}
+
+/// A subcommand of `CLIENT` that concerns the clients of all members.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ClientCommand {
+    /// The user who has sent it. The receiver checks that user's permissions.
+    pub user: String,
+    /// The ID of the client that has sent it.
+    pub caller: u64,
+    /// The request, beginning with `CLIENT`.
+    pub arguments: Vec<Vec<u8>>,
+}
+
+/// The clients that a [`ClientCommand`] has selected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct SelectedClients {
+    /// The number of clients that it has closed or unblocked.
+    pub count: u64,
+    /// The lines of `CLIENT LIST`.
+    pub lines: String,
 }
 
 /// A node's health report.
@@ -139,6 +161,8 @@ pub enum CallReply {
     Usage(Box<Usage>),
     /// The reply to [`Call::Barrier`].
     Barrier(Box<BarrierReport>),
+    /// The reply to [`Call::Clients`].
+    Clients(SelectedClients),
 }
 
 /// How a node's databases are used.

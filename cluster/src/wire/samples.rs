@@ -11,7 +11,7 @@ use std::num::NonZeroU8;
 use super::VERSION_MIN;
 use super::anti_entropy::{ComparisonReply, ComparisonRequest, RecordsWriter, Summary};
 use super::barrier::{BarrierQuery, BarrierReport, Merge};
-use super::call::{Call, CallReply, DatabaseUsage, Report, Usage};
+use super::call::{Call, CallReply, ClientCommand, DatabaseUsage, Report, SelectedClients, Usage};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
     Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
@@ -259,6 +259,13 @@ fn catalog() -> Vec<Vec<u8>> {
     ]
 }
 
+fn clients() -> Vec<Vec<u8>> {
+    let arguments = vec![b"CLIENT".to_vec(), b"LIST".to_vec()];
+    let command = ClientCommand { user: "name".to_owned(), caller: 3, arguments };
+    let selected = SelectedClients { count: 2, lines: "id=3".to_owned() };
+    vec![Call::Clients(Box::new(command)).encode(6), CallReply::Clients(selected).encode(6)]
+}
+
 fn samples() -> String {
     let mut frame = Vec::new();
     FrameWriter::default().write(Kind::Call, 5, b"body", &mut frame);
@@ -283,6 +290,7 @@ fn samples() -> String {
         ("scripts", vec![Call::KillScripts.encode(6)]),
         ("export", exports()),
         ("barrier", barriers()),
+        ("clients", clients()),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

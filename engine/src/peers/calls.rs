@@ -13,7 +13,7 @@ use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
 use gridkv_cluster::topology::{Change, Refusal, Survey};
-use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_cluster::wire::call::{Call, CallReply, ClientCommand};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, Token};
@@ -31,6 +31,7 @@ use super::link::Target;
 use super::redis_view::leaders::Leaders;
 use crate::api::census;
 use crate::api::handle::Handle;
+use crate::api::plugin::BoxFuture;
 use crate::api::scan::{ordered, step_local};
 use crate::backup::snapshot::settle::is_settled;
 use crate::runtime::executor::{Priority, sleep};
@@ -49,6 +50,9 @@ const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, n
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
+
+/// Serves [`Call::Clients`]. The server, which owns the clients, provides it.
+pub(crate) struct ClientService(pub(crate) fn(&Handle, ClientCommand) -> BoxFuture<'_, CallReply>);
 
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
@@ -345,6 +349,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             );
             step.await.map(|(keys, next)| CallReply::Exported(keys, next.map(|it| it.0)))
         }
+        Call::Clients(command) => Ok(serve_clients(handle, *command).await),
         Call::KillScripts => kill_scripts(handle).await.map(CallReply::Bool),
         Call::Catalog(delta) => Ok(super::catalog::on_delta(handle, *delta)
             .await
@@ -375,6 +380,11 @@ pub(crate) async fn kill_scripts(handle: &Handle) -> Result<bool, Error> {
     let kill =
         |state: &mut CoreState| state.node.long_scripts.kill(state.settings.script_kill_threshold);
     handle.caller().on_core(CONTROL_CORE, kill).await
+}
+
+async fn serve_clients(handle: &Handle, command: ClientCommand) -> CallReply {
+    let ClientService(serve) = handle.node().extension().expect("the plugin serves clients");
+    serve(handle, command).await
 }
 
 async fn scan_keys(

@@ -17,7 +17,7 @@ use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 
 use super::admin::AdminServer;
-use super::commands::handlers;
+use super::commands::{clients, handlers};
 use super::connection::tls::TlsListener;
 use super::core_ports::CorePorts;
 use super::driver::ServerCore;
@@ -31,6 +31,7 @@ use crate::backup::snapshot::CatalogSource;
 use crate::config::Config;
 use crate::error::OpenError;
 use crate::peers::auth::trust::reload_trust;
+use crate::peers::calls::ClientService;
 use crate::peers::catalog::SharedCatalog;
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
@@ -81,7 +82,7 @@ impl Plugin for ServerPlugin {
             tls_listener,
             admin_address: OnceLock::new(),
             client_visit_count: 0.into(),
-            next_client_id: AtomicU64::new(1),
+            next_client_id: AtomicU64::new(clients::first_id(config)),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
             functions: Functions::open(config, data)?,
@@ -92,6 +93,7 @@ impl Plugin for ServerPlugin {
             Arc::<ServerNode>::clone(&server),
             Arc::new(core_ports.router),
             Arc::new(CatalogSource(super::catalog::encode_for_snapshot)),
+            Arc::new(ClientService(|handle, command| Box::pin(clients::serve(handle, command)))),
             Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
             Arc::<Mutex<GapDetector>>::default(),

@@ -12,6 +12,7 @@ mod basics;
 mod blocking;
 mod catalog;
 mod changes;
+mod client_commands;
 mod core_ports;
 mod cross_slot;
 mod diagnosis;

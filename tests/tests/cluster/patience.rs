@@ -138,7 +138,9 @@ fn late_pops_of_departed_clients_lose_nothing() {
     gridkv_tests::wait_for("the member to notice", || !node.is_ready());
     drop(clients);
     let mut client = node.connect();
+    client.cmd_ok("GRIDKV SCOPE node");
     client.cmd("CLIENT LIST");
+    client.cmd_ok("GRIDKV SCOPE auto");
     others.iter_mut().for_each(Member::resume);
     gridkv_tests::wait_for("the sessions to end", || {
         client.cmd_text("INFO clients").contains("connected_clients:1\r")

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use gridkv_core::exec::{Command, Flag, Run, integer, is_keyword};
 use gridkv_core::resp::failure::Failure;
 
-use super::{Result, TaskCall};
+use super::Result;
+use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
 use crate::server::state::ClientPause;
 
@@ -27,31 +28,29 @@ impl ClientPause {
     }
 }
 
-/// `CLIENT PAUSE milliseconds [WRITE | ALL]`
-pub(crate) async fn pause(call: TaskCall) -> Result {
-    let millis = integer(&call.arguments[2]).ok().and_then(|it| u64::try_from(it).ok());
+/// Pauses the clients of this node. The arguments are `milliseconds [WRITE | ALL]`.
+pub(super) async fn pause(handle: &Handle, args: &[Vec<u8>]) -> Result {
+    let millis = integer(&args[0]).ok().and_then(|it| u64::try_from(it).ok());
     let message = "ERR timeout is not an integer or out of range";
     let duration = Duration::from_millis(millis.ok_or_else(|| Failure::text(message))?);
     let expires_at = Instant::now().checked_add(duration).ok_or_else(|| Failure::text(message))?;
-    let includes_reads = match call.arguments.get(3) {
+    let includes_reads = match args.get(1) {
         None => true,
         Some(arg) if is_keyword(arg, "ALL") => true,
-        Some(arg) if is_keyword(arg, "WRITE") && call.arguments.len() == 4 => false,
+        Some(arg) if is_keyword(arg, "WRITE") && args.len() == 2 => false,
         Some(_) => return Err(Failure::Syntax),
     };
     let requested = ClientPause { expires_at, includes_reads };
     let apply = move |host: &mut ServerCore| {
         host.state.client_pause = Some(requested.merged_with(host.state.client_pause));
     };
-    call.handle.caller().on_all_cores(apply).await?;
-    call.reply_ok();
+    handle.caller().on_all_cores(apply).await?;
     Ok(())
 }
 
-/// `CLIENT UNPAUSE`
-pub(crate) async fn unpause(call: TaskCall) -> Result {
-    call.handle.caller().on_all_cores(ServerCore::unpause).await?;
-    call.reply_ok();
+/// Ends the pause of this node.
+pub(super) async fn unpause(handle: &Handle) -> Result {
+    handle.caller().on_all_cores(ServerCore::unpause).await?;
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use super::cluster::{self, sentinel};
 use super::keys::{scan, sync};
 use super::reports::{info, keys, latency, memory};
 use super::{
-    acl, client_pause, docs, functions, node, persistence, pubsub, scripts, session, transactions,
+    acl, clients, docs, functions, node, persistence, pubsub, scripts, session, transactions,
 };
 use crate::runtime::executor::Priority;
 use crate::server::session::wait::count_at_once;
@@ -52,18 +52,18 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("client|getredir", Session(pubsub::get_redirect)),
     ("client|id", Session(session::client_id)),
     ("client|info", Session(session::client_info)),
-    ("client|kill", task!(node::client_kill)),
-    ("client|list", task!(node::client_list)),
+    ("client|kill", task!(clients::kill)),
+    ("client|list", task!(clients::list)),
     ("client|no-evict", Session(session::set_no_evict)),
     ("client|no-touch", Session(session::set_no_touch)),
-    ("client|pause", task!(client_pause::pause)),
+    ("client|pause", task!(clients::pause_or_unpause)),
     ("client|reply", Session(session::set_reply_mode)),
     ("client|setinfo", Session(session::set_client_info)),
     ("client|setname", Session(session::set_client_name)),
     ("client|tracking", task!(pubsub::tracking)),
     ("client|trackinginfo", Session(pubsub::tracking_info)),
-    ("client|unblock", task!(node::client_unblock)),
-    ("client|unpause", task!(client_pause::unpause)),
+    ("client|unblock", task!(clients::unblock)),
+    ("client|unpause", task!(clients::pause_or_unpause)),
     ("clusterscan", task!(scan::list_keys, Background)),
     ("cluster|countkeysinslot", task!(cluster::count_keys_in_slot, Background)),
     ("cluster|getkeysinslot", task!(cluster::keys_in_slot, Background)),

@@ -3,6 +3,7 @@
 
 mod acl;
 pub(crate) mod client_pause;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod docs;
 mod functions;
@@ -23,14 +24,17 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Protocol, Reply};
 
+use self::keys::reads::join_all;
 use self::scope::TaskClient;
 use super::session::Client;
 use crate::api::handle::Handle;
+use crate::peers::calls;
 use crate::runtime::executor::Priority;
 use crate::runtime::tasks::ReplyChunks;
 use crate::server::blocked_state::FIRST_PART;
@@ -82,6 +86,21 @@ impl TaskCall {
 
     pub(crate) fn reply_ok(&self) {
         self.reply(|reply| reply.ok());
+    }
+
+    /// Calls the other members that are alive, if all support the `protocol` version. Returns the
+    /// replies of those that have answered.
+    async fn call_others(&self, call: &Call, protocol: u16) -> Vec<CallReply> {
+        let handle = &self.handle;
+        if handle.is_replicated()
+            && let Ok(state) = handle.caller().cluster_state().await
+            && state.topology.version >= protocol
+        {
+            let others = state.alive.iter().filter(|node| state.local != Some(**node));
+            let calls = others.map(|node| calls::call(handle, *node, call.clone()));
+            return join_all(calls.collect()).await.into_iter().flatten().collect();
+        }
+        Vec::new()
     }
 
     /// Runs the command and returns its reply, which may be an error.

@@ -1,23 +1,19 @@
-//! Commands on the node as a whole: `CONFIG`, `CLIENT LIST`, `CLIENT KILL`, `SHUTDOWN` and `DEBUG`.
+//! Commands on the node as a whole: `CONFIG`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::exec::{integer, is_keyword, text};
+use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::resp::failure::Failure;
 use gridkv_storage::Durability;
 
-use super::reply::ReplyExt as _;
-use super::session::describe_client;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
 use crate::peers::catalog::{Goal, persist, reconcile};
 use crate::peers::settings::{self, SHARED_OPTIONS};
-use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
-use crate::server::session::{Client, Session};
 
 const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
@@ -222,23 +218,6 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     Ok(())
 }
 
-/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
-pub(super) async fn client_unblock(call: TaskCall) -> Result {
-    let error = match &call.arguments[3..] {
-        [] => None,
-        [reason] if is_keyword(reason, "TIMEOUT") => None,
-        [reason] if is_keyword(reason, "ERROR") => {
-            Some("UNBLOCKED client unblocked via CLIENT UNBLOCK")
-        }
-        _ => return Err(Failure::text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
-    };
-    let id = integer(&call.arguments[2])?.cast_unsigned();
-    let unblock = move |host: &mut ServerCore| host.server.unblock(&mut host.state, id, error);
-    let was_blocked = call.handle.caller().on_all_cores(unblock).await?.contains(&true);
-    call.reply(|reply| reply.integer(was_blocked.into()));
-    Ok(())
-}
-
 /// `CONFIG REWRITE`
 pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     let node = call.handle.node();
@@ -255,148 +234,6 @@ pub(super) async fn config_reset_stat(call: TaskCall) -> Result {
     call.handle.caller().on_all_cores(ServerCore::reset_stats).await?;
     call.reply_ok();
     Ok(())
-}
-
-/// `CLIENT LIST [TYPE type] [ID id ...]`
-pub(super) async fn client_list(call: TaskCall) -> Result {
-    let mut ids: Option<Vec<i64>> = None;
-    let mut type_filter = None;
-    match call.arguments[2..].split_first() {
-        None => {}
-        Some((arg, rest)) if is_keyword(arg, "ID") && !rest.is_empty() => {
-            let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
-            ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
-        }
-        Some((arg, [kind])) if is_keyword(arg, "TYPE") => {
-            type_filter = Some(parse_client_type(kind)?);
-        }
-        Some(_) => return Err(Failure::Syntax),
-    }
-    let list = move |host: &mut ServerCore| {
-        let mut lines = Vec::new();
-        for session in host.server.sessions() {
-            let client = &session.client;
-            if type_filter.is_none_or(|kind| kind == client_type(client)) {
-                let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
-                lines.push((client.id, describe_client(client, &host.state, memory, unread)));
-            }
-        }
-        lines
-    };
-    let mut lines =
-        on_all_clients(&call.handle, list).await?.into_iter().flatten().collect::<Vec<_>>();
-    lines.sort_unstable();
-    let is_listed = |id: u64| {
-        ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
-    };
-    let report: String =
-        lines.into_iter().filter(|(id, _)| is_listed(*id)).map(|(_, line)| line).collect();
-    call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
-    Ok(())
-}
-
-/// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
-fn parse_client_type(arg: &[u8]) -> Result<&'static str> {
-    let types = ["normal", "pubsub", "master", "replica", "slave"];
-    let known = types.into_iter().find(|it| is_keyword(arg, it));
-    known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
-}
-
-const fn client_type(client: &Client) -> &'static str {
-    if client.is_subscribed() { "pubsub" } else { "normal" }
-}
-
-/// The clients that `CLIENT KILL` selects.
-#[derive(Clone, Default)]
-struct KillFilter {
-    id: Option<u64>,
-    address: Option<Vec<u8>>,
-    local_address: Option<Vec<u8>>,
-    age_min: Option<Duration>,
-    client_type: Option<&'static str>,
-    user: Option<String>,
-    /// The client that is exempt because of `SKIPME`.
-    skipped_client: Option<u64>,
-}
-
-fn parse_kill(call: &TaskCall) -> Result<KillFilter> {
-    let mut filter = KillFilter { skipped_client: Some(call.client_id), ..KillFilter::default() };
-    for pair in call.arguments[2..].chunks(2) {
-        let [arg, value] = pair else { return Err(Failure::Syntax) };
-        match arg {
-            _ if is_keyword(arg, "ID") => {
-                let id = integer(value).ok().and_then(|id| u64::try_from(id).ok());
-                let text = "ERR client-id should be greater than 0";
-                filter.id = Some(id.filter(|id| *id > 0).ok_or_else(|| Failure::text(text))?);
-            }
-            _ if is_keyword(arg, "ADDR") => filter.address = Some(value.clone()),
-            _ if is_keyword(arg, "LADDR") => filter.local_address = Some(value.clone()),
-            _ if is_keyword(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
-            _ if is_keyword(arg, "USER") => {
-                let name = text(value);
-                if call.handle.node().server().users.get(&name).is_none() {
-                    return Err(Failure::text(format!("ERR No such user '{name}'")));
-                }
-                filter.user = Some(name);
-            }
-            _ if is_keyword(arg, "MAXAGE") => {
-                let age = u64::try_from(integer(value)?).map_err(|_| Failure::Syntax)?;
-                filter.age_min = Some(Duration::from_secs(age));
-            }
-            _ if is_keyword(arg, "SKIPME") => match value {
-                _ if is_keyword(value, "yes") => filter.skipped_client = Some(call.client_id),
-                _ if is_keyword(value, "no") => filter.skipped_client = None,
-                _ => return Err(Failure::Syntax),
-            },
-            _ => return Err(Failure::Syntax),
-        }
-    }
-    Ok(filter)
-}
-
-/// `CLIENT KILL addr:port`, `CLIENT KILL [ID id] [ADDR addr] [LADDR addr] [SKIPME yes|no] ...`
-pub(super) async fn client_kill(call: TaskCall) -> Result {
-    let is_legacy_form = call.arguments.len() == 3;
-    let filter = if is_legacy_form {
-        KillFilter { address: Some(call.arguments[2].clone()), ..KillFilter::default() }
-    } else {
-        parse_kill(&call)?
-    };
-    let caller = call.client_id;
-    let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, caller);
-    let killed: usize = on_all_clients(&call.handle, kill).await?.into_iter().sum();
-    match (is_legacy_form, killed) {
-        (true, 0) => return Err(Failure::text("ERR No such client")),
-        (true, _) => call.reply_ok(),
-        (false, _) => call.reply(|reply| reply.number(killed)),
-    }
-    Ok(())
-}
-
-/// Closes the selected clients. The client that sent the command is closed after it receives the
-/// reply.
-fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, caller: u64) -> usize {
-    let now = host.state.now;
-    let address_matches = |expected: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
-        expected.is_none() || *expected == address.map(|it| it.to_redis_format().into_bytes())
-    };
-    let is_selected = |session: &&Session| {
-        let client = &session.client;
-        let age = now.saturating_duration_since(client.connected_at);
-        filter.client_type.is_none_or(|expected| expected == client_type(client))
-            && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
-            && filter.skipped_client != Some(client.id)
-            && filter.id.is_none_or(|id| id == client.id)
-            && address_matches(&filter.address, Some(&client.address))
-            && address_matches(&filter.local_address, client.local_address.as_ref())
-            && filter.age_min.is_none_or(|age_min| age >= age_min)
-    };
-    let selected: Vec<u64> =
-        host.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
-    let kill = |id: &u64| {
-        if *id == caller { host.server.close_after_replies(*id) } else { host.server.kill(*id) }
-    };
-    selected.into_iter().filter(kill).count()
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.

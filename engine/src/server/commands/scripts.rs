@@ -1,14 +1,13 @@
 //! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::commands::scripts`].
 
 use gridkv_cluster::catalog::Kind;
+use gridkv_cluster::wire::VERSION_MIN;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::resp::failure::Failure;
 
-use super::keys::reads::join_all;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
-use crate::peers::calls;
 use crate::peers::catalog::{Goal, reconcile};
 use crate::runtime::node::Node;
 use crate::server::catalog::draft_script;
@@ -63,15 +62,9 @@ pub(super) fn show(call: &mut SessionCall<'_, '_>) -> Result {
 /// `SCRIPT KILL` and `FUNCTION KILL`. In a cluster, a script runs at the leader of its slot, so all
 /// members are asked.
 pub(super) async fn kill(call: TaskCall) -> Result {
-    let handle = &call.handle;
-    let mut has_killed = calls::kill_scripts(handle).await?;
-    if handle.is_replicated()
-        && let Ok(state) = handle.caller().cluster_state().await
-    {
-        let others = state.alive.iter().filter(|node| state.local != Some(**node));
-        let calls = others.map(|node| calls::call(handle, *node, Call::KillScripts));
-        has_killed |= join_all(calls.collect()).await.contains(&Ok(CallReply::Bool(true)));
-    }
+    let mut has_killed = calls::kill_scripts(&call.handle).await?;
+    let replies = call.call_others(&Call::KillScripts, VERSION_MIN).await;
+    has_killed |= replies.contains(&CallReply::Bool(true));
     if !has_killed {
         return Err(Failure::text("NOTBUSY No scripts in execution right now."));
     }

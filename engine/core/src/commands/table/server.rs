@@ -225,7 +225,7 @@ pub(super) const ROWS: &[Command] = &[
     command("gridkv|once", -5, SECRET_WRITE, "server", "1.0.0", Run::Once,
         "Runs a command on one slot, or returns the reply recorded for this request ID."),
     command("gridkv|scope", -2, CONNECTION, "server", "1.0.0", Run::Session,
-        "Sets which keys the connection's SCAN, KEYS and DBSIZE cover."),
+        "Sets what the connection's SCAN, KEYS, DBSIZE, PUBSUB and CLIENT commands cover."),
     command("gridkv|snapshot", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Takes a snapshot and returns its directory.").with_flag(Flag::NoMulti),
     command("gridkv|snapshots", 2, ADMIN, "server", "1.0.0", Run::Task,
