@@ -83,6 +83,9 @@ pub const VERSION_COUNTED: u16 = 27;
 /// The first version in which a member runs the `CLIENT` commands of another.
 pub const VERSION_CLIENTS: u16 = 27;
 
+/// The first version in which one replica reports the expiry of a key to all members.
+pub const VERSION_EXPIRIES: u16 = 27;
+
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;

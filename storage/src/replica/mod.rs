@@ -29,6 +29,7 @@
 
 mod comparison;
 mod databases;
+mod expiries;
 mod heads;
 mod store;
 #[cfg(all(test, feature = "file"))]
@@ -45,6 +46,7 @@ use gridkv_cluster::{HybridClock, Mutation, ShardRange, Token, Version, WallTime
 use rkyv::util::AlignedVec;
 
 pub use self::databases::Databases;
+pub use self::expiries::ExpiryObserver;
 use self::heads::{DeltaHeads, Deltas};
 use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
@@ -142,6 +144,7 @@ impl<S> ReplicaStore<S> {
             consumers: ChangeConsumers {
                 changes: None,
                 observer: None,
+                expiry_observer: None,
                 databases,
                 heads: DeltaHeads::default(),
                 lease: Lease::default(),
@@ -537,6 +540,11 @@ impl<S> ReplicaStore<S> {
             databases.on_event(&event);
             observer(event);
         }))
+    }
+
+    /// Registers `observer` for the single writes and merges of a store that keeps tombstones.
+    pub fn set_expiry_observer(&mut self, observer: Rc<dyn ExpiryObserver>) {
+        self.consumers.expiry_observer = Some(observer);
     }
 
     /// Sets the change log that consumers read.

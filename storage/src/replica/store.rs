@@ -8,6 +8,7 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 use super::Databases;
+use super::expiries::{ExpiryObserver, replaced_expiry};
 use super::heads::DeltaHeads;
 use crate::backend::{self, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket};
 use crate::budget::Lease;
@@ -27,6 +28,7 @@ pub(super) struct ChangeConsumers {
     /// The change log, read by other threads.
     pub(super) changes: Option<ChangeLog>,
     pub(super) observer: Option<Observer>,
+    pub(super) expiry_observer: Option<Rc<dyn ExpiryObserver>>,
     pub(super) databases: Rc<Databases>,
     pub(super) heads: DeltaHeads,
     pub(super) lease: Lease,
@@ -56,10 +58,15 @@ impl ChangeConsumers {
         apply: impl Fn(&mut dyn Storage) -> Result<backend::Applied, Error>,
     ) -> Result<backend::Applied, Error> {
         self.heads.before_write(store, token, mutation.version)?;
+        let expiry_observer = self.expiry_observer.as_deref().filter(|it| it.is_active());
+        let expired_at = expiry_observer.and_then(|_| replaced_expiry(store, token, mutation));
         self.databases.track(store, once((token, mutation.key)), |store| {
             let result = self.lease.write(store, once(mutation), 0, apply);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
             if has_won {
+                if let Some((observer, expired_at)) = expiry_observer.zip(expired_at) {
+                    observer.on_replaced(token, mutation.key, expired_at);
+                }
                 on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);
             }
             (result, has_won)

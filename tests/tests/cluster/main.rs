@@ -18,6 +18,7 @@ mod cross_slot;
 mod diagnosis;
 mod embedded;
 mod eviction;
+mod expiry_events;
 mod faults;
 mod forming;
 mod full;

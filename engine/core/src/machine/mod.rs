@@ -139,6 +139,9 @@ impl Core {
         let account = Account::default();
         let mut shards =
             Shards::new(setup.layout, id, setup.stores, setup.shards, WorkBudget::new(setup.clock));
+        if setup.replication.is_some() {
+            shards.iter_mut().for_each(Shard::report_replaced_expiries);
+        }
         let replicate = |options| Box::new(Replication::new(options, &mut shards, account.clone()));
         Self {
             replication: setup.replication.map(replicate),

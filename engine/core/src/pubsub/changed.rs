@@ -11,12 +11,15 @@ use std::sync::Arc;
 
 use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::pubsub::Entry;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
+use gridkv_storage::replica::ExpiryObserver;
 use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 use super::events::Event;
+use super::expiries::{ExpiryReporter, Recipients};
 use crate::root::{is_maintained, type_name};
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
@@ -84,8 +87,20 @@ pub struct ChangedKeys {
     pub(crate) events: RefCell<Vec<u8>>,
     /// The same for events that no other node of the cluster generates.
     pub(crate) cluster_events: RefCell<Vec<u8>>,
+    expiry_reporter: RefCell<ExpiryReporter>,
     /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
     pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
+}
+
+impl ExpiryObserver for ChangedKeys {
+    #[inline]
+    fn is_active(&self) -> bool {
+        self.directory.wants_events()
+    }
+
+    fn on_replaced(&self, token: Token, key: &[u8], expired_at: WallTime) {
+        self.record_expiry(token, key, expired_at);
+    }
 }
 
 impl ChangedKeys {
@@ -105,6 +120,11 @@ impl ChangedKeys {
     #[inline]
     pub fn set_noloop_client(&self, client: u64) {
         self.noloop_client.set(client);
+    }
+
+    /// Handles a new state of the cluster, which determines the expiries that this core reports.
+    pub(crate) fn on_cluster_state(&self, now: WallTime, state: ClusterState) {
+        self.expiry_reporter.borrow_mut().on_state(now, state);
     }
 
     #[inline]
@@ -156,18 +176,29 @@ impl ChangedKeys {
         self.awaited.borrow_mut().insert(key.map(<[u8]>::to_vec), name.unwrap_or("none"));
     }
 
+    fn record_expiry(&self, token: Token, key: &[u8], expired_at: WallTime) {
+        let events = match self.expiry_reporter.borrow().recipients(token, expired_at) {
+            Recipients::Nobody => return,
+            Recipients::Node => &self.events,
+            Recipients::Cluster => &self.cluster_events,
+        };
+        Event { class: b'x', name: b"expired", key }.encode(&mut events.borrow_mut());
+    }
+
     #[cold]
     fn record_event(&self, event: &StoreEvent<'_>) {
         self.record_for_waiters(event);
         match *event {
             StoreEvent::Applied(_, mutation) => self.on_write(mutation),
-            StoreEvent::Removed { key: Some(key), cause, .. } if self.directory.wants_events() => {
-                let (class, name) = if cause == RemovalCause::Expired {
-                    (b'x', b"expired")
+            StoreEvent::Removed { token, key: Some(key), expires_at, cause, .. }
+                if self.directory.wants_events() =>
+            {
+                if cause == RemovalCause::Expired {
+                    self.record_expiry(token, key, expires_at.unwrap_or(WallTime::MAX));
                 } else {
-                    (b'e', b"evicted")
-                };
-                Event { class, name, key }.encode(&mut self.events.borrow_mut());
+                    let event = Event { class: b'e', name: b"evicted", key };
+                    event.encode(&mut self.events.borrow_mut());
+                }
             }
             _ => {}
         }

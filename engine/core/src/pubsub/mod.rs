@@ -16,7 +16,7 @@
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
 //!   [`gaps`]: detects gaps in the invalidations from other nodes
 //! - [`streams`]: the order of the messages for another node, across changes of their route
-//! - [`events`]: keyspace events
+//! - [`events`]: keyspace events; `expiries`: the replica that reports an expiry
 //! - [`waiters`]: blocked clients, which are woken by messages about their keys
 //!
 //! # Invariants
@@ -29,6 +29,7 @@ pub mod announcer;
 pub mod changed;
 pub mod directory;
 pub mod events;
+mod expiries;
 pub mod fanout;
 pub mod gaps;
 pub mod published;

@@ -407,8 +407,8 @@ impl Router {
         }
     }
 
-    /// Sends the keyspace events that were not attached to a reply. In a cluster, each replica
-    /// reports an expiry to its own node, and the one that has evicted a key reports that to all.
+    /// Sends the keyspace events that were not attached to a reply. In a cluster, one replica
+    /// reports the expiry or the eviction of a key to all members.
     fn send_events(&mut self) {
         let entries = self.changed_keys.events.take();
         self.on_peer_messages(&entries);

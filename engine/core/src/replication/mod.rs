@@ -437,6 +437,7 @@ impl Replication {
         if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {
             self.slots.watch_all_heads(now);
         }
+        shards.changed_keys().on_cluster_state(now.wall, state.clone());
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
         self.stop_direct_reads(shards);

@@ -1,5 +1,7 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
+use std::rc::Rc;
+
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::leader::Changes;
 use gridkv_cluster::model::archive::Packed;
@@ -11,6 +13,7 @@ use gridkv_storage::{HeadKey, LogPosition, OnDisk, ReadError, Reserve};
 
 use super::{Key, Role, Shard, Store};
 use crate::error::{Error, Result};
+use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
 use crate::wait::Wait;
 
@@ -20,6 +23,12 @@ const MERGE_WAIT_COUNT_MAX: usize = 256;
 const HEAD_BYTES_KEPT: usize = 4 << 20;
 
 impl Shard {
+    /// Makes the expired values that writes replace cause keyspace events, as they do on a standalone
+    /// node.
+    pub(crate) fn report_replaced_expiries(&mut self) {
+        self.replica.set_expiry_observer(Rc::<ChangedKeys>::clone(&self.changed_keys));
+    }
+
     /// Handles a coordinator's request. Returns the reply unless it has to wait, in which case
     /// [`Shard::poll_reply`] returns it later.
     #[inline(always)]

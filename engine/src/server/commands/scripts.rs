@@ -8,6 +8,7 @@ use gridkv_core::resp::failure::Failure;
 
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
+use crate::peers::calls;
 use crate::peers::catalog::{Goal, reconcile};
 use crate::runtime::node::Node;
 use crate::server::catalog::draft_script;

@@ -1,6 +1,7 @@
 //! Tests that use a file store on the simulated disk.
 
 mod comparison;
+mod expiries;
 mod heads;
 
 use std::sync::Arc;

@@ -1,0 +1,49 @@
+//! Decides which replica of a key sends the keyspace event of its expiry.
+//!
+//! Each replica notices an expiry once: when it collects the value, or when a write replaces it. The
+//! first replica that is alive reports it to all members, and the others stay silent. This needs no
+//! coordination, but an event can be lost or repeated while the members disagree about who is alive,
+//! or when the replicas of a slot change.
+
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::VERSION_EXPIRIES;
+use gridkv_cluster::{Token, WallTime};
+
+/// The subscribers to which this node reports an expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipients {
+    Nobody,
+    Node,
+    Cluster,
+}
+
+/// The part that one core has in reporting expiries. The default is that of a standalone node.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryReporter {
+    state: Option<ClusterState>,
+    /// When the first state arrived. A restarted node recovers values that have expired earlier, and
+    /// whose expiry it or another replica has already reported.
+    started_at: WallTime,
+}
+
+impl ExpiryReporter {
+    pub(super) fn on_state(&mut self, now: WallTime, state: ClusterState) {
+        if self.state.replace(state).is_none() {
+            self.started_at = now;
+        }
+    }
+
+    pub(super) fn recipients(&self, token: Token, expired_at: WallTime) -> Recipients {
+        // Older members report to their own subscribers, and to no others.
+        let Some(state) = self.state.as_ref().filter(|it| it.topology.version >= VERSION_EXPIRIES)
+        else {
+            return Recipients::Node;
+        };
+        let reporter = state.placement.replicas(token).iter().find(|it| state.alive.contains(it));
+        if reporter.is_some_and(|it| Some(*it) == state.local) && expired_at >= self.started_at {
+            Recipients::Cluster
+        } else {
+            Recipients::Nobody
+        }
+    }
+}

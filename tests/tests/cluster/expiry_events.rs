@@ -1,0 +1,124 @@
+//! The keyspace event `expired`: without faults, each subscriber receives each expiry once.
+
+use gridkv_cluster::wire::VERSION_EXPIRIES;
+use gridkv_tests::client::{Client, integer};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::wait_for;
+
+const KEY_COUNT: usize = 40;
+
+fn start(count: usize, spec: Spec) -> Cluster {
+    Cluster::start_ready(count, &spec.with("--keyspace-events Ex"))
+}
+
+fn subscribe(mut client: Client) -> Client {
+    client.cmd("PSUBSCRIBE __keyevent@*__:expired");
+    client
+}
+
+fn keys(prefix: &str) -> Vec<String> {
+    (0..KEY_COUNT).map(|number| format!("{prefix}{number:02}")).collect()
+}
+
+fn set_expiring(client: &mut Client, keys: &[String]) {
+    client.pipeline(keys.iter().map(|key| format!("SET {key} v PX 1000")));
+}
+
+/// Checks that each subscriber's next events are for these keys. A repeated event takes the place of
+/// another one, here or in the next call.
+fn assert_events(subscribers: &mut [Client], expected: &[String]) {
+    let mut expected = expected.to_vec();
+    expected.sort_unstable();
+    for subscriber in subscribers {
+        let next_key = |_| subscriber.reply_text().rsplit(' ').next().unwrap().to_owned();
+        let mut received: Vec<_> = (0..expected.len()).map(next_key).collect();
+        received.sort_unstable();
+        assert_eq!(received, expected);
+    }
+}
+
+/// Lets further keys expire, and checks that no event of an earlier one precedes theirs.
+fn assert_no_other_events(client: &mut Client, subscribers: &mut [Client]) {
+    let last = keys("last");
+    set_expiring(client, &last);
+    assert_events(subscribers, &last);
+}
+
+#[test]
+#[ignore = "slow"]
+fn expiries_reach_members_without_a_replica() {
+    let mut cluster = start(5, Spec::memory().with("--cores 1"));
+    let mut subscribers: Vec<_> = cluster.connect_all().into_iter().map(subscribe).collect();
+    let mut client = cluster.members[0].connect();
+    let (sharded, numbered) = (keys("sharded"), keys("numbered"));
+    set_expiring(&mut client, &sharded);
+    client.cmd_ok("SELECT 1");
+    set_expiring(&mut client, &numbered);
+    assert_events(&mut subscribers, &[sharded, numbered].concat());
+    client.cmd_ok("SELECT 0");
+    assert_no_other_events(&mut client, &mut subscribers);
+}
+
+/// Uses keys as soon as they have expired, which is before the replicas collect them.
+fn check_reuse(spec: Spec) {
+    let mut cluster = start(3, spec);
+    let mut subscribers: Vec<_> = cluster.connect_all().into_iter().map(subscribe).collect();
+    let mut client = cluster.members[0].connect_at("all");
+    let requests = ["SET # new", "INCR #", "GRIDKV WITH linearizable GET #", "GET #", "DEL #"];
+    for database in [0, 1] {
+        client.cmd_ok(&format!("SELECT {database}"));
+        let keys = keys(&format!("db{database}:"));
+        set_expiring(&mut client, &keys);
+        // These keys are replaced before they expire.
+        client.pipeline(["SET kept v EX 600", "SET kept w", "DEL kept"].map(str::to_owned));
+        for (key, request) in keys.iter().zip(requests.iter().cycle()) {
+            wait_for("the expiry", || integer::<i64>(&client.call(&["PTTL", key])) == -2);
+            client.cmd(&request.replace('#', key));
+        }
+        assert_events(&mut subscribers, &keys);
+    }
+    assert_no_other_events(&mut client, &mut subscribers);
+}
+
+#[test]
+#[ignore = "slow"]
+fn reused_keys_expire_once_in_memory() {
+    check_reuse(Spec::memory());
+}
+
+#[test]
+#[ignore = "slow"]
+fn reused_keys_expire_once_in_files() {
+    check_reuse(Spec::file());
+}
+
+#[test]
+#[ignore = "slow"]
+fn reused_keys_expire_once_in_lsm() {
+    check_reuse(Spec::lsm());
+}
+
+/// Each replica then reports to its own member.
+#[test]
+#[ignore = "slow"]
+fn reused_keys_expire_once_before_the_upgrade() {
+    check_reuse(Spec::memory().with(&format!("--protocol {}", VERSION_EXPIRIES - 1)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn next_replica_reports_while_first_is_down() {
+    let mut cluster = start(4, Spec::file().with("--cores 1"));
+    let mut subscribers = [subscribe(cluster.members[0].connect())];
+    let mut client = cluster.members[0].connect();
+    let (before, during) = (keys("before"), keys("during"));
+    set_expiring(&mut client, &before);
+    assert_events(&mut subscribers, &before);
+    cluster.kill_and_detect(&[2]);
+    set_expiring(&mut client, &during);
+    assert_events(&mut subscribers, &during);
+    // The member recovers expired values, and must not report them again.
+    cluster.start_all();
+    cluster.wait_until_ready();
+    assert_no_other_events(&mut client, &mut subscribers);
+}
