@@ -8,6 +8,7 @@
   valkey    Valkey, to check the programs themselves
 
 All nodes are durable. A node is killed as soon as the first key exists, and stays down. The clients use another one.
+`presence` instead connects to all nodes, which `NODE_URLS` lists, in the setups in which none is killed.
 """
 
 import argparse
@@ -22,6 +23,8 @@ SOURCES = BLACKBOX / "apps/programs"
 PROGRAMS = {path.stem.removesuffix("_app"): path for path in sorted(SOURCES.glob("*_app.*"))}
 # In a cluster, these libraries use a numbered database.
 UNTAGGED = ("rq", "sidekiq")
+# These programs connect to all nodes, and count the clients there.
+SPREAD = ("presence",)
 
 
 def serve(cluster, setup):
@@ -38,6 +41,8 @@ def serve(cluster, setup):
 
 
 def applies(setup, name):
+    if name in SPREAD:
+        return setup in ("database", "tag", "valkey")
     return {"tag": name not in UNTAGGED, "sharded": name == "django"}.get(setup, True)
 
 
@@ -46,7 +51,8 @@ def run_setup(setup, names, options):
     size = 1 if setup == "node" else 3
     with concurrent.futures.ThreadPoolExecutor(3) as pool, Cluster(options.binary, size, "file") as cluster:
         server, victim = serve(cluster, setup)
-        runs = [pool.submit(passes, cluster, server, setup, name, options.jobs) for name in names]
+        nodes = [server] if setup == "valkey" else cluster.nodes
+        runs = [pool.submit(passes, cluster, server, nodes, setup, name, options.jobs) for name in names]
         cluster.callback(pool.shutdown, wait=False, cancel_futures=True)
         if victim:
             until(lambda: server.client.must("DBSIZE") or any(run.done() for run in runs), "the first key")
@@ -55,10 +61,11 @@ def run_setup(setup, names, options):
         return all([run.result() for run in runs])
 
 
-def passes(cluster, server, setup, name, jobs):
+def passes(cluster, server, nodes, setup, name, jobs):
     database = 1 + list(PROGRAMS).index(name) if setup == "database" else 0
     variables = dict(REDIS_URL=f"redis://{server.endpoint}/{database}", JOBS=str(jobs), PYTHONPATH=str(SOURCES))
     variables |= dict(TAG=f"{{{name}}}" if setup == "tag" else "")
+    variables |= dict(NODE_URLS=" ".join(f"redis://{node.endpoint}/{database}" for node in nodes))
     directory, started, outcome = cluster.directory / name, time.monotonic(), "ok"
     directory.mkdir()
     try:
