@@ -17,6 +17,7 @@ use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::{Transaction, Watch};
 use gridkv_core::exec::{Command, Flag, job};
 use gridkv_core::machine::AtomicRequest;
+use gridkv_core::pubsub::published;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::resp::{
@@ -212,7 +213,7 @@ impl Connection {
         let offset = node.socket(self.id).replies.buffer().len();
         let done = begin(node, ReplyPosition { connection: self.id, sequence }, &mut out);
         let replies = &mut node.socket(self.id).replies;
-        replies.buffer().extend(out);
+        replies.buffer().extend(published::detach(&out).0);
         match done {
             None => assert_eq!(replies.reserve(Gather::One, PROTOCOL, 1, false, ()), sequence),
             Some(Some(hold)) => replies.hold(offset, hold, ()),

@@ -14,6 +14,7 @@ use gridkv_core::clock::ManualClock;
 use gridkv_core::exec::job::Job;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
+use gridkv_core::pubsub::published;
 use gridkv_core::replies::ReplyQueue;
 use gridkv_core::shard::{Layout, Shard, ShardOptions};
 use gridkv_storage::backend::RecoveryPoint;
@@ -326,9 +327,10 @@ impl Node {
                 for reply in batch.iter() {
                     let slot = self.core(to).match_reply(&reply);
                     let replies = &mut self.socket(slot.connection).replies;
+                    let (bytes, _) = published::detach(reply.bytes);
                     match reply.value {
                         Some(value) => replies.deliver_value(slot.sequence, value.clone()),
-                        None => replies.deliver(slot.sequence, reply.part, reply.bytes),
+                        None => replies.deliver(slot.sequence, reply.part, bytes),
                     };
                 }
                 self.core(to).recycle(Mail::Replies(batch));
@@ -347,9 +349,11 @@ impl Node {
         while let Some(output) = self.core(id).poll_output() {
             match output {
                 CoreOutput::ReplyPart(slot, part, bytes) => {
-                    self.socket(slot.connection).replies.deliver(slot.sequence, part, &bytes);
+                    let (reply, _) = published::detach(&bytes);
+                    self.socket(slot.connection).replies.deliver(slot.sequence, part, reply);
                 }
-                CoreOutput::Reply(slot, reply) => {
+                CoreOutput::Reply(slot, mut reply) => {
+                    reply.truncate(published::detach(&reply).0.len());
                     self.socket(slot.connection).replies.deliver_chunks(slot.sequence, vec![reply]);
                 }
                 CoreOutput::Remainder(slot, rest) => {

@@ -19,6 +19,7 @@ use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{self, CoreOutput};
+use gridkv_core::pubsub::published;
 use gridkv_core::replication::{Replication, ReplicationOutput, ReplicationSetup};
 use gridkv_core::reply_to::{LinkId, PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::resp::{Protocol, Value};
@@ -417,7 +418,10 @@ impl Core {
 fn replied(reply_position: ReplyPosition, part: PartOutcome, bytes: Vec<u8>) -> Effect {
     let reply = match part {
         // Strip the array header of the `EXEC` reply.
-        PartOutcome::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
+        PartOutcome::Reply => {
+            let (reply, _) = published::detach(&bytes);
+            Ok(reply.strip_prefix(b"*1\r\n").unwrap_or(reply).to_vec())
+        }
         PartOutcome::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
         PartOutcome::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
         PartOutcome::Wait => unreachable!("a waiting request has no reply"),

@@ -172,7 +172,8 @@ impl Trio {
                 CoreOutput::Replication(output) => self.deliver(from, output),
                 CoreOutput::ReplyPart(..) if from != 1 => {}
                 CoreOutput::ReplyPart(_, _, bytes) => {
-                    self.replies.push_str(str::from_utf8(&bytes).unwrap());
+                    let (reply, _) = crate::pubsub::published::detach(&bytes);
+                    self.replies.push_str(str::from_utf8(reply).unwrap());
                     self.cores[0].recycle_reply(bytes);
                 }
                 _ => panic!("the output is unexpected"),
