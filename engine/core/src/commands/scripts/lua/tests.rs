@@ -12,6 +12,7 @@ use crate::exec::attempt::{Attempt, Detached, Work};
 use crate::exec::scope::Reach;
 use crate::exec::transaction::Transaction;
 use crate::machine::tests::{store_options, token_key};
+use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
@@ -43,7 +44,7 @@ impl Script {
     fn run(&self, view: &mut View, out: &mut Vec<u8>) -> PartOutcome {
         let replies = view.transaction(|view| self.0.run(view, Reach::None));
         match replies {
-            Ok(replies) => out.extend(replies.out),
+            Ok(replies) => out.extend(published::detach(&replies.out).0),
             Err(Error::Busy) => {}
             Err(error) => out.extend(encode_error(Failure::from(error))),
         }
