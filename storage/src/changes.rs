@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Version};
 use rkyv::util::AlignedVec;
@@ -20,6 +21,8 @@ use crate::sync_log::{Read, Sequence, SyncLog, SyncReader, sync_log};
 const CHANGED: u8 = 0;
 /// Entry kind: all records up to a version were removed.
 const CLEARED: u8 = 1;
+/// Entry kind: the keys of one database were removed. The key of the mutation is their prefix.
+const FLUSHED: u8 = 2;
 
 /// The writing end of the change log, owned by the store.
 pub struct ChangeLog {
@@ -51,6 +54,8 @@ pub enum ChangeRead<'a> {
     Changed(Mutation<'a>),
     /// All keys written up to this version were removed.
     Cleared(Version),
+    /// All keys of this database were removed.
+    Flushed(Database),
     /// No entry is visible at this position yet.
     End,
     /// The entry was overwritten or never retained. Resume at `oldest`.
@@ -80,6 +85,11 @@ impl ChangeLog {
     pub fn push_cleared(&mut self, through: Version) {
         let marker = Mutation::new(&[], None, through);
         self.push_entry(CLEARED, &marker);
+    }
+
+    /// Appends an entry for the removal of the keys of a database that are below a version.
+    pub fn push_flushed(&mut self, database: Database, cutoff: Version) {
+        self.push_entry(FLUSHED, &Mutation::new(database.prefix(), None, cutoff));
     }
 
     fn push_entry(&mut self, kind: u8, mutation: &Mutation<'_>) {
@@ -127,10 +137,10 @@ impl ChangeReader {
         }
         let (kind, archive) = buffer.split_first().expect("change log entries are never empty");
         let mutation = mutation::access(archive).expect("a local archive is valid");
-        if *kind == CLEARED {
-            ChangeRead::Cleared(mutation.version)
-        } else {
-            ChangeRead::Changed(mutation)
+        match *kind {
+            CLEARED => ChangeRead::Cleared(mutation.version),
+            FLUSHED => ChangeRead::Flushed(Database::of(mutation.key)),
+            _ => ChangeRead::Changed(mutation),
         }
     }
 

@@ -170,7 +170,7 @@ impl RecordStore for Store {
         Ok(Applied::Won { replaced: previous.as_ref().is_some_and(is_live) })
     }
 
-    fn flush_cutoff(&self) -> Version {
+    fn flush_cutoff(&self, _: &[u8]) -> Version {
         Version::ZERO
     }
 }

@@ -268,7 +268,7 @@ fn survey_freezes_writes_until_the_decision() {
     let mut net = Net::default().with_nodes(3);
     net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 1, node: 2 }));
     net.run(Duration::from_secs(2));
-    assert!(net.state(1).topology.flush_cutoff() > crate::Version::ZERO);
+    assert!(net.state(1).topology.flushes.all() > crate::Version::ZERO);
     let observed = &net.nodes[&address(1)].observed;
     assert!(observed.contains(&None), "a flush triggers a survey");
     for (at, _) in observed.iter().enumerate().filter(|(_, observed)| observed.is_none()) {

@@ -3,6 +3,7 @@
 //! - [`token`]: key placement with slots, tokens and shard ranges
 //! - [`mutation`]: the form in which a write is sent and stored
 //! - [`archive`]: the form in which messages are sent
+//! - [`cutoffs`]: the effect of `FLUSHDB`
 //! - [`delta`]: the difference between two versions of a value
 //! - [`time`]: instants and wall times, which callers pass in
 //! - [`hlc`]: the hybrid logical clock, the source of versions
@@ -10,6 +11,7 @@
 //! - [`endpoint`]: the addresses that members announce to clients
 
 pub mod archive;
+pub mod cutoffs;
 pub mod delta;
 pub mod digest;
 pub mod endpoint;

@@ -50,8 +50,8 @@ pub trait RecordStore {
         self.apply(token, mutation)
     }
 
-    /// Returns the version up to which all records were flushed. Mutations up to it are ignored.
-    fn flush_cutoff(&self) -> Version;
+    /// Returns the version up to which the records of `key` were flushed. Values up to it are ignored.
+    fn flush_cutoff(&self, key: &[u8]) -> Version;
 }
 
 /// The result of merging a mutation.
@@ -299,9 +299,9 @@ fn write(
         leadership = Leadership::Unknown;
     }
     // The coordinator retries such a write with a higher version.
-    let bound = pending.max(store.flush_cutoff());
-    if mutation.version < pending || mutation.version <= store.flush_cutoff() {
-        return Ok(Response::preempted(id, bound));
+    let cutoff = store.flush_cutoff(mutation.key);
+    if mutation.version < pending || mutation.version <= cutoff {
+        return Ok(Response::preempted(id, pending.max(cutoff)));
     }
     // The clock may have been corrected since. The margin keeps frequent deletions from starving writes.
     let deleted_at = status.absence_confirmed_at.min(context.wall);

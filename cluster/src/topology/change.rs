@@ -10,9 +10,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::slots::{self, BACKFILL_COUNT_MAX, Backfill};
 use super::{
-    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology, ZoneId,
-    insert_sorted,
+    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, Flushes, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
+    ZoneId, insert_sorted,
 };
+use crate::model::token::database::Database;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 
 /// Maximum replication factor. The message of [`Refusal::TooManyReplicas`] repeats it.
@@ -61,6 +62,9 @@ pub enum Change {
     Revoke([u8; 32]),
     /// Sets the [leader zone](Topology::leader_zone). No data moves.
     SetLeaderZone(ZoneId),
+    /// Flushes the keys of the database with this number that are older than this timestamp. All members
+    /// must support [`VERSION_FLUSHDB`](crate::wire::VERSION_FLUSHDB).
+    FlushDatabase { timestamp: u64, database: u8 },
 }
 
 /// The reason why a change is refused.
@@ -166,11 +170,22 @@ pub enum Refusal {
 }
 
 impl Change {
+    /// Returns the flush of `database`, or of all records, that covers at least the writes below `version`.
+    #[must_use]
+    pub const fn flush(version: Version, database: Option<Database>) -> Self {
+        let timestamp = version.timestamp.0;
+        match database {
+            Some(database) => Self::FlushDatabase { timestamp, database: database.number() },
+            None => Self::Flush { timestamp, node: version.node.0 },
+        }
+    }
+
     /// Returns true if a correct node could have proposed this change.
     pub(super) fn is_valid(&self) -> bool {
         match self {
             Self::Join(joiner) | Self::Replace { joiner, .. } => joiner.is_valid(),
             Self::Backfilled(ranges) => ranges.len() <= BACKFILL_COUNT_MAX,
+            Self::FlushDatabase { database, .. } => Database::new(*database).is_some(),
             _ => true,
         }
     }
@@ -189,7 +204,27 @@ impl Change {
     }
 
     pub(super) const fn is_flush(&self) -> bool {
-        matches!(self, Self::Flush { .. })
+        matches!(self, Self::Flush { .. } | Self::FlushDatabase { .. })
+    }
+
+    /// Returns true if this is a flush, and removes all the databases that `other` flushes.
+    pub(super) const fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Flush { .. }, _) => other.is_flush(),
+            (Self::FlushDatabase { database, .. }, Self::FlushDatabase { database: other, .. }) => {
+                *database == *other
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the change with a timestamp of at least `minimum`, if it is a flush.
+    pub(super) fn not_before(&self, minimum: u64) -> Self {
+        let mut change = self.clone();
+        if let Self::Flush { timestamp, .. } | Self::FlushDatabase { timestamp, .. } = &mut change {
+            *timestamp = minimum.max(*timestamp);
+        }
+        change
     }
 }
 
@@ -210,10 +245,16 @@ impl Topology {
             Change::Noop => return Ok(Some(next)),
             Change::Flush { timestamp, node } => {
                 let cutoff = Version { timestamp: Timestamp(*timestamp), node: NodeId(*node) };
-                if cutoff <= self.flush_cutoff() {
+                if cutoff <= self.flushes.latest() {
                     return Ok(None);
                 }
                 next.flush(cutoff)?;
+            }
+            Change::FlushDatabase { timestamp, .. } if *timestamp <= self.flush_timestamp() => {
+                return Ok(None);
+            }
+            Change::FlushDatabase { timestamp, database } => {
+                next.flush_database(*database, *timestamp)?;
             }
             Change::Recovered { id, store } => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
@@ -319,10 +360,18 @@ impl Topology {
         if cutoff.timestamp.0 > FLUSH_TIMESTAMP_MAX {
             return Err(Refusal::FlushOutOfRange);
         }
-        self.flush_timestamp = cutoff.timestamp.0;
-        self.flush_node = cutoff.node.0;
+        self.flushes = Flushes::of_all(cutoff);
         // After a flush, no member can be missing records.
         self.recovering.clear();
+        Ok(())
+    }
+
+    fn flush_database(&mut self, number: u8, timestamp: u64) -> Result<(), Refusal> {
+        // An odd timestamp would mark the tombstones as the writes of a slot leader.
+        let cutoff = timestamp.checked_next_multiple_of(2).filter(|it| *it <= FLUSH_TIMESTAMP_MAX);
+        let (database, cutoff) =
+            Database::new(number).zip(cutoff).ok_or(Refusal::FlushOutOfRange)?;
+        self.flushes = self.flushes.with_database(database, Timestamp(cutoff));
         Ok(())
     }
 
@@ -589,7 +638,7 @@ mod tests {
     fn last_epoch_and_last_timestamp_can_be_reached() {
         let before = Topology { epoch: EPOCH_MAX - 1, ..topology(3, 3) };
         let last = before.with(&Change::Flush { timestamp: FLUSH_TIMESTAMP_MAX, node: 1 });
-        assert_eq!((last.epoch, last.flush_timestamp), (EPOCH_MAX, FLUSH_TIMESTAMP_MAX));
+        assert_eq!((last.epoch, last.flush_timestamp()), (EPOCH_MAX, FLUSH_TIMESTAMP_MAX));
         assert_eq!(
             last.apply(&Change::SetReplicas { count: 2, acks_min: None }),
             Err(Refusal::EpochsExhausted)

@@ -8,6 +8,7 @@
 mod change;
 #[cfg(feature = "membership")]
 pub mod consensus;
+mod flushes;
 pub mod gc;
 mod layout;
 mod loss;
@@ -26,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
+pub use self::flushes::Flushes;
 use self::gc::GcState;
 use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;
@@ -33,7 +35,7 @@ pub use self::survey::Survey;
 use crate::model::archive::read_owned;
 use crate::model::endpoint::Endpoint;
 use crate::model::token::SLOT_COUNT;
-use crate::model::{MemberId, NodeId, Timestamp, Version};
+use crate::model::{MemberId, NodeId};
 
 /// The version number of a topology. Each change increments it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -148,10 +150,8 @@ pub struct Topology {
     pub next_node: u16,
     /// Members, sorted by number.
     pub members: Vec<Member>,
-    /// Timestamp of the last `FLUSHALL`.
-    pub flush_timestamp: u64,
-    /// Node component of that flush's version.
-    pub flush_node: u16,
+    /// The flushes so far.
+    pub flushes: Flushes,
     /// Sorted numbers of the members that are leaving. They remain members until they hold no
     /// replicas.
     pub leaving: Vec<u16>,
@@ -203,8 +203,7 @@ impl Topology {
             acks_min: 0,
             next_node: 2,
             members: vec![member],
-            flush_timestamp: 0,
-            flush_node: 0,
+            flushes: Flushes::default(),
             leaving: Vec::new(),
             gone: Vec::new(),
             slots: vec![SlotRun::all_on(1)],
@@ -221,9 +220,9 @@ impl Topology {
         Epoch(self.epoch)
     }
 
-    /// Returns the version up to which all records were flushed.
-    pub const fn flush_cutoff(&self) -> Version {
-        Version { timestamp: Timestamp(self.flush_timestamp), node: NodeId(self.flush_node) }
+    /// Returns the timestamp of the last flush of any database.
+    fn flush_timestamp(&self) -> u64 {
+        self.flushes.latest().timestamp.0
     }
 
     /// Returns the member with this identity.
@@ -321,7 +320,7 @@ impl Topology {
         let is_member = |node| self.by_node(NodeId(node)).is_some();
         let node_sets = [&self.recovering, &self.leaving, &self.gone];
         let are_settings_valid = (1..=EPOCH_MAX).contains(&self.epoch)
-            && self.flush_timestamp <= FLUSH_TIMESTAMP_MAX
+            && self.flush_timestamp() <= FLUSH_TIMESTAMP_MAX
             && (1..REPLICA_COUNT_MAX).contains(&usize::from(self.replica_count))
             && self.acks_min <= self.replica_count
             && self.revoked.len() <= REVOKED_COUNT_MAX
@@ -371,6 +370,8 @@ fn are_distinct<T: Ord>(items: impl ExactSizeIterator<Item = T>) -> bool {
 pub(crate) mod tests {
     use super::slots::Backfill;
     use super::*;
+    use crate::model::Timestamp;
+    use crate::model::token::database::Database;
     use crate::wire::VERSION;
 
     impl Topology {
@@ -586,6 +587,8 @@ pub(crate) mod tests {
         assert_eq!(recovered.apply(&recover(100)), Ok(None));
         let cleared = again.with(&Change::Flush { timestamp: 7, node: 1 });
         assert!(cleared.recovering.is_empty());
+        let partly = again.with(&Change::FlushDatabase { timestamp: 8, database: 0 });
+        assert_eq!(partly.recovering, again.recovering);
     }
 
     #[test]
@@ -599,7 +602,10 @@ pub(crate) mod tests {
     fn topology_with_exhausted_counters_is_invalid() {
         let valid = topology(3, 3);
         let epoch = |epoch| Topology { epoch, ..valid.clone() };
-        let flushed = |flush_timestamp| Topology { flush_timestamp, ..valid.clone() };
+        let flushed = |timestamp| {
+            let flushes = valid.flushes.with_database(Database::ZERO, Timestamp(timestamp));
+            Topology { flushes, ..valid.clone() }
+        };
         for (topology, is_valid) in [
             (epoch(EPOCH_MAX), true),
             (epoch(EPOCH_MAX + 1), false),

@@ -81,6 +81,13 @@ fn changes() -> Vec<Change> {
     ]
 }
 
+fn database_flushes() -> Vec<Vec<u8>> {
+    let change = Change::FlushDatabase { timestamp: 78, database: 3 };
+    let flushed = topology().apply(&change).unwrap().unwrap();
+    let update = TopologyUpdate::Snapshot(Box::new(flushed));
+    vec![Request::Accept { update, base: STAMP, ballot: BALLOT, change }.encode()]
+}
+
 fn requests() -> Vec<Request> {
     let latest = Stamp { epoch: STAMP.epoch + changes().len() as u64, hash: 7 };
     let update = || TopologyUpdate::Changes { base: STAMP, changes: changes(), latest };
@@ -291,6 +298,7 @@ fn samples() -> String {
         ("export", exports()),
         ("barrier", barriers()),
         ("clients", clients()),
+        ("flushdb", database_flushes()),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

@@ -76,6 +76,13 @@ pub enum Change {
         /// The shard: see [`Handle::shard_of`].
         shard: u16,
     },
+    /// A client's `FLUSHDB` has removed the keys of one database from a shard.
+    Flushed {
+        /// The shard: see [`Handle::shard_of`].
+        shard: u16,
+        /// The number of the database: see [`Handle::database`].
+        database: u8,
+    },
     /// The consumer fell behind, and changes of a shard were overwritten before it read them (see
     /// the `change_log` option). Values cached for the keys of this shard may be stale and should
     /// be read again.
@@ -281,11 +288,14 @@ impl Changes {
                 self.next[shard] = match entry {
                     ChangeRead::End => break,
                     ChangeRead::Overrun { oldest } => oldest,
-                    ChangeRead::Changed(_) | ChangeRead::Cleared(_) => sequence.next(),
+                    _ => sequence.next(),
                 };
                 match entry {
                     ChangeRead::Overrun { .. } => return Some(Change::Lagged { shard: index }),
                     ChangeRead::Cleared(_) => return Some(Change::Cleared { shard: index }),
+                    ChangeRead::Flushed(database) => {
+                        return Some(Change::Flushed { shard: index, database: database.number() });
+                    }
                     ChangeRead::Changed(mutation)
                         if self.prefixes.iter().all(|it| mutation.key.starts_with(it)) =>
                     {

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use futures_lite::{FutureExt, future};
 use gridkv_cluster::member::Input;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
-use gridkv_cluster::topology::{Change, Refusal, Survey};
+use gridkv_cluster::topology::{Change, Epoch, Refusal, Survey};
 use gridkv_cluster::wire::call::{Call, CallReply, ClientCommand};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
@@ -21,7 +22,7 @@ use gridkv_core::error::Error;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::scan::replicated::{CallBudget, pending_keys};
-use gridkv_core::shard::Store;
+use gridkv_core::shard::{Shard, Store};
 use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::backup;
@@ -131,40 +132,52 @@ pub(super) async fn await_retry(handle: &Handle, started_at: std::time::Instant)
     Some(started_at.elapsed()) < timeout && pause(handle, RETRY_INTERVAL).await.is_ok()
 }
 
-/// Commits a topology change that removes all keys below the returned version.
-async fn propose_flush(handle: &Handle) -> Result<Version, Error> {
+/// Commits a topology change that removes the keys of `database`, or all keys. Returns its epoch.
+async fn propose_flush(handle: &Handle, database: Option<Database>) -> Result<Epoch, Error> {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         let now = host.state().time();
         let version = host.parts().0.core.replication.as_mut()?.next_version(now);
-        let change = Change::Flush { timestamp: version.timestamp.0, node: version.node.0 };
-        host.propose(|tag| Input::ChangeRequest(tag, change), sender);
-        Some(version)
+        host.propose(|tag| Input::ChangeRequest(tag, Change::flush(version, database)), sender);
+        Some(())
     };
-    let version = handle.caller().on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
+    handle.caller().on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     result.map_err(|failure| match failure {
         Failure::Refused(refusal) => Error::TopologyRefused { refusal },
         Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
-    })?;
-    Ok(version)
+    })
 }
 
-/// Removes all keys, then waits until every reachable member has done so. A minority that is suspected
-/// or is late counts as unreachable. It waits for a majority as long as the flush `is_wanted`.
+/// Returns the version of the last flush up to the topology of `epoch`, or that of a later one.
+async fn flush_version(handle: &Handle, epoch: Epoch) -> Result<Version, Error> {
+    loop {
+        let topology = handle.caller().cluster_state().await?.topology;
+        if topology.epoch() >= epoch {
+            return Ok(topology.flushes.latest());
+        }
+        pause(handle, FLUSH_POLL_INTERVAL).await?;
+    }
+}
+
+/// Removes the keys of `database`, or all keys, then waits until every reachable member has done so. A
+/// minority that is suspected or is late counts as unreachable. It waits for a majority as long as the
+/// flush `is_wanted`.
 pub(crate) async fn clear_cluster(
     handle: &Handle,
+    database: Option<Database>,
     is_wanted: impl Fn() -> bool,
 ) -> Result<(), Error> {
     let started_at = std::time::Instant::now();
-    let version = loop {
-        match propose_flush(handle).await {
+    let epoch = loop {
+        match propose_flush(handle, database).await {
             Err(Error::TopologyRefused { refusal: Refusal::NoMajority | Refusal::Busy })
                 if await_retry(handle, started_at).await && is_wanted() => {}
             result => break result?,
         }
     };
     let committed_at = std::time::Instant::now();
+    let version = flush_version(handle, epoch).await?;
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     let mut cleared = BTreeSet::new();
     loop {
@@ -355,12 +368,8 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             .await
             .map_or_else(|error| CallReply::Failed(error.to_string()), CallReply::Catalog)),
         Call::HasCleared { timestamp, node } => {
-            let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-            let has_cleared = move |host: &mut PeerHost| {
-                host.replication().is_some_and(|it| it.has_flushed(version))
-            };
-            let cores = handle.caller().on_all_cores(has_cleared).await;
-            cores.map(|cores| CallReply::Bool(cores.into_iter().all(|it| it)))
+            has_flushed(handle, Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
+                .await
         }
         Call::Scan { from, to, budget } => {
             scan_tokens(handle, Token(from), Token(to), budget as usize, pending).await
@@ -373,6 +382,16 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
     };
     result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
+}
+
+/// Replies whether this node has applied the flushes up to `version`, and has the space for new keys.
+async fn has_flushed(handle: &Handle, version: Version) -> Result<CallReply, Error> {
+    let has_flushed = move |host: &mut PeerHost| {
+        host.replication().is_some_and(|it| it.has_flushed(version))
+            && !host.state().core.shards.iter().any(Shard::needs_flushed_space)
+    };
+    let cores = handle.caller().on_all_cores(has_flushed).await?;
+    Ok(CallReply::Bool(!cores.contains(&false)))
 }
 
 /// Stops the scripts of this node that have reached `script_kill_threshold`. Returns false if there are none.

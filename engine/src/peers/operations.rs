@@ -64,7 +64,7 @@ impl Cluster for ClusterOps {
     }
 
     fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(calls::clear_cluster(handle, || true))
+        Box::pin(calls::clear_cluster(handle, None, || true))
     }
 
     fn scan_by_token<'a>(

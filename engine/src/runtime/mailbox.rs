@@ -79,7 +79,7 @@ pub(crate) struct Port {
     /// The number of the core's clients that wait behind a request with a return path. The core
     /// raises it before it checks its mailbox and sleeps, and a sender reads it after posting.
     pub(crate) blocked_client_count: AtomicUsize,
-    /// Set when the core continues a write that takes many steps. A shutdown waits while it recurs.
+    /// Set when the core continues a request that takes many steps. A shutdown waits while it recurs.
     pub(crate) has_progressed: AtomicBool,
     /// True while the core checks its mailbox at short intervals. The core resets it before its last
     /// check, and a sender reads it after posting.

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::model::token::database::Database;
+use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, Flag, is_keyword};
 
 use super::commands::node::is_secret_setting;
@@ -131,15 +133,26 @@ impl ServerState {
     #[inline]
     pub(super) fn audit(&self, client: &Client, command: &Command, args: &[&[u8]]) {
         if command.has(Flag::Audited) {
-            self.log_audited(client, command, args);
+            self.log_audited(client, client.database, command, args);
+        }
+    }
+
+    /// Logs the flushes of a transaction that is about to run in the executor.
+    pub(super) fn audit_flushes(&self, client: &Client, transaction: &Transaction) {
+        for index in 0..transaction.request_count() {
+            let command = transaction.original_command(index);
+            if command.has(Flag::Flushes) && transaction.command(index).has(Flag::Internal) {
+                let args = transaction.args(index);
+                self.log_audited(client, Database::of(args[2]), command, &args[3..]);
+            }
         }
     }
 
     #[cold]
-    fn log_audited(&self, client: &Client, command: &Command, args: &[&[u8]]) {
+    fn log_audited(&self, client: &Client, database: Database, command: &Command, args: &[&[u8]]) {
         let mut request = describe(command, args);
         if command.name == "flushdb" {
-            request = format!("{request} in database {}", client.database.index());
+            request = format!("{request} in database {}", database.index());
         }
         let user = client.user.name.escape_debug().to_string();
         log_request(&self.node, Some(&user), &client.address.to_string(), command.name, &request);

@@ -102,6 +102,12 @@ pub trait Records {
         None
     }
 
+    /// Like [`Records::expiry_on_disk`], for the version of the record. With the default, `None`, such
+    /// records are loaded to determine their existence while a flushed database is reclaimed.
+    fn version_on_disk(&self, _token: Token, _key: &[u8]) -> Option<Version> {
+        None
+    }
+
     /// Returns the size of the key and value of a record that is on disk, in bytes, without reading
     /// it. Requests reserve that much memory before they load it. With the default, 0, they load any
     /// number of long values at once, and may time out meanwhile.

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use gridkv_cluster::{Mutation, Token, WallTime};
+use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 /// Callback invoked synchronously for each change, before the call that caused the change returns.
 /// It must not access the store.
@@ -20,6 +20,8 @@ pub enum StoreEvent<'a> {
         token: Token,
         /// The key; `None` with [`Reporting::Tokens`].
         key: Option<&'a [u8]>,
+        /// The version of its record.
+        version: Version,
         /// The expiry of its record.
         expires_at: Option<WallTime>,
         /// Bytes of the key and the value. May lag behind changes that are not yet logged in full.

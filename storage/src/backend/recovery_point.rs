@@ -17,6 +17,7 @@
 
 use std::ops::RangeInclusive;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::{self, LANE};
 use gridkv_cluster::{ShardRange, Timestamp};
 
@@ -57,6 +58,13 @@ impl Marker {
     #[must_use]
     pub fn key(range: ShardRange, lane: u32) -> Vec<u8> {
         hidden::key(range.first().slot(), &[&[LANE][..], &lane.to_be_bytes()].concat())
+    }
+
+    /// Returns the key of the lane that records an unreclaimed flush of `database`, in the shard that owns
+    /// `range`. The timestamp of that record is the cutoff. Transactions never use so many lanes.
+    #[must_use]
+    pub fn flush_key(range: ShardRange, database: Database) -> Vec<u8> {
+        Self::key(range, u32::MAX - u32::from(database.number()))
     }
 
     /// Returns the value of the marker's record.

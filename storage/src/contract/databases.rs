@@ -11,7 +11,10 @@ use crate::replica::ReplicaStore;
 /// The numbers of keys and of expiries, the sum of those, and the payload bytes.
 type Counts = (u64, u64, u128, u64);
 
-fn step<T>(replica: &mut ReplicaStore<()>, attempt: impl Fn(&mut ReplicaStore<()>) -> Step<T>) {
+pub(super) fn step<T>(
+    replica: &mut ReplicaStore<()>,
+    attempt: impl Fn(&mut ReplicaStore<()>) -> Step<T>,
+) {
     let mut tickets = Vec::new();
     while let Step::Loading(ticket) = attempt(replica) {
         wait_for(replica.store_mut(), ticket);
@@ -20,9 +23,9 @@ fn step<T>(replica: &mut ReplicaStore<()>, attempt: impl Fn(&mut ReplicaStore<()
     tickets.into_iter().for_each(|ticket| replica.store_mut().release(ticket));
 }
 
-fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts> {
+pub(super) fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts> {
     loop {
-        if let Some(all) = replica.databases().divide(ShardRange::WHOLE, &replica.store().stats()) {
+        if let Some(all) = replica.count_by_database(ShardRange::WHOLE) {
             let counts = |it: Stats| {
                 (it.key_count, it.expiring_key_count, it.expiry_sum_ms, it.payload_bytes)
             };

@@ -4,6 +4,7 @@
 //! after the property that it verifies, and panics if the store violates that property.
 
 mod databases;
+mod flush;
 mod hidden;
 mod range;
 pub(crate) mod replication;
@@ -53,6 +54,7 @@ pub fn check(open: Open<'_>) {
     statistics_match_a_scan(open);
     random_records_are_live_and_varied(open);
     databases::counts_follow_all_changes(open);
+    flush::flushed_values_stay_hidden(open);
     hidden::check(open);
     range::check(open);
     replication::check(open);

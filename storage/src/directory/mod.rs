@@ -28,6 +28,7 @@
 //! Changing it requires copying all records, either by restoring a snapshot or with
 //! [`Directory::reshard`].
 
+pub mod cutoffs;
 mod lock;
 mod manifest;
 mod node_files;

@@ -19,6 +19,7 @@
 //! quorum = 2
 //! is_cluster_wide = true
 //! cleared = ["019a1b2c3d000001", 2]  the last FLUSHALL
+//! flushed = [[1, "019a1b2c3d0000a4"]]  the last FLUSHDB of each database since
 //! [[shards]]
 //! files = [{ name = "0000000001.log", bytes = 67108864 }]
 //! # xxh3 = 0123456789abcdef
@@ -39,12 +40,14 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use gridkv_cluster::model::cutoffs::Cutoffs;
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::cutoffs;
 use super::manifest::{Hex, Manifest, ManifestError, to_sealed_toml, unseal};
 use super::{
     Directory, DirectoryError, MANIFEST, create_directory, io, read_manifest, remove_tree, rename,
@@ -140,6 +143,9 @@ pub struct ClusterPart {
     /// Version of the last flush before the cut that was known to the member.
     #[serde(default, with = "version")]
     pub cleared: Version,
+    /// The same for the flushes of single databases.
+    #[serde(default, with = "cutoffs", skip_serializing_if = "Cutoffs::is_empty")]
+    pub flushed: Cutoffs,
 }
 
 impl ClusterPart {

@@ -2,6 +2,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::LazyLock;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{NodeId, Timestamp, Version};
 use tempfile::TempDir;
 
@@ -298,6 +299,7 @@ fn spec<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> SnapshotSpec<'a
         token_key: &TOKEN_KEY,
         part: Some(ClusterPart {
             cleared: Version { timestamp: Timestamp(u64::MAX), node: NodeId(2) },
+            flushed: Database::numbered().take(2).zip([7, u64::MAX].map(Timestamp)).collect(),
             member: "n1".to_owned(),
             members: vec!["n1".to_owned(), "n2".to_owned()],
             slots: vec![(0, 99), (200, 16_383)],

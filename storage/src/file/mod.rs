@@ -457,9 +457,14 @@ impl<D: Disk> FileStorage<D> {
             && let Some(observer) = &self.observer
             && let Some(token) = token
         {
-            let (expires_at, cause) = (meta.expires_at, RemovalCause::Expired);
-            let payload_bytes = meta.payload_bytes.into();
-            observer(StoreEvent::Removed { token, key: None, expires_at, payload_bytes, cause });
+            observer(StoreEvent::Removed {
+                token,
+                key: None,
+                version: meta.version,
+                expires_at: meta.expires_at,
+                payload_bytes: meta.payload_bytes.into(),
+                cause: RemovalCause::Expired,
+            });
         }
         match self.tombstones {
             _ if dirty_key.is_some() => {}

@@ -141,6 +141,10 @@ impl<D: Disk> Records for FileStorage<D> {
         self.index.find(self.key_id(token, key)).map(|meta| meta.expires_at)
     }
 
+    fn version_on_disk(&self, token: Token, key: &[u8]) -> Option<Version> {
+        self.index.find(self.key_id(token, key)).map(|meta| meta.version)
+    }
+
     fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {
         self.index.find(self.key_id(token, key)).map_or(0, |meta| meta.payload_bytes as usize)
     }

@@ -374,7 +374,7 @@ impl LsmStorage {
         {
             let (key, cause) = (Some(key), RemovalCause::Expired);
             let payload_bytes = meta.payload_bytes();
-            observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
+            observer(StoreEvent::Removed { token, key, version, expires_at, payload_bytes, cause });
         }
         // A cleared record needs no tombstone, because the floor covers it.
         if self.tombstones == Tombstones::Keep && !is_cleared {

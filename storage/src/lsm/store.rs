@@ -89,6 +89,10 @@ impl Records for LsmStorage {
         Some(self.known_meta(token, key)??.expires_at)
     }
 
+    fn version_on_disk(&self, token: Token, key: &[u8]) -> Option<Version> {
+        Some(self.known_meta(token, key)??.version)
+    }
+
     fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {
         self.known_meta(token, key).flatten().map_or(0, |meta| meta.payload_bytes() as usize)
     }

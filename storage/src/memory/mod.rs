@@ -156,9 +156,9 @@ impl MemoryStorage {
             RemovalCause::Evicted => self.counters.evicted_count += 1,
         }
         if let Some(observer) = &self.observer {
-            let Entry { token, key, expires_at, payload_bytes, .. } = self.entry(slot);
+            let Entry { token, key, version, expires_at, payload_bytes } = self.entry(slot);
             let key = Some(key);
-            observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
+            observer(StoreEvent::Removed { token, key, version, expires_at, payload_bytes, cause });
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! - A counter includes exactly the stored values that it [covers](Counter::covers).
 //! - It knows the covered keys of database 0 that share its slot, because a store may report the
-//!   removal of a key only by its token.
+//!   removal of a key only by its token. These include flushed keys until they are reclaimed.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +27,13 @@ type Expiry = Option<WallTime>;
 
 /// What is counted of one key.
 #[derive(Clone, Copy)]
-struct Stored {
-    expires_at: Expiry,
-    payload_bytes: u64,
+pub(super) struct Stored {
+    pub(super) expires_at: Expiry,
+    pub(super) payload_bytes: u64,
 }
 
 impl Stored {
-    fn stats(self) -> Stats {
+    pub(super) fn stats(self) -> Stats {
         Stats {
             key_count: 1,
             expiring_key_count: self.expires_at.is_some().into(),
@@ -90,7 +90,7 @@ impl Counter {
 }
 
 /// A scan skips damaged records, so a count may be too low.
-fn subtract(total: &mut Stats, part: &Stats) {
+pub(super) fn subtract(total: &mut Stats, part: &Stats) {
     total.key_count = total.key_count.saturating_sub(part.key_count);
     total.expiring_key_count = total.expiring_key_count.saturating_sub(part.expiring_key_count);
     total.expiry_sum_ms = total.expiry_sum_ms.saturating_sub(part.expiry_sum_ms);
@@ -123,6 +123,41 @@ impl Databases {
         let is_empty = store.stats().key_count == 0;
         let new = |it: Database| Some(Counter::new(it, it.slot()?, is_empty));
         self.counters.replace(Database::numbered().filter_map(new).collect());
+    }
+
+    /// Has one database counted again.
+    pub fn recount(&self, database: Database) {
+        let mut counters = self.counters.borrow_mut();
+        counters.iter_mut().filter(|it| it.database == database).for_each(Counter::reset);
+    }
+
+    /// Handles a flush that has removed all keys of a database.
+    pub(super) fn on_emptied(&self, database: Database) {
+        let mut counters = self.counters.borrow_mut();
+        if let Some(counter) = counters.iter_mut().find(|it| it.database == database) {
+            counter.stats = Stats::default();
+        }
+    }
+
+    /// Handles the removal of a flushed value, which no count includes.
+    pub(super) fn forget(&self, token: Token) {
+        if self.slots.contains(token) {
+            self.with_counter(token, |it| it.foreign.remove(&token));
+        }
+    }
+
+    /// Returns the two databases to which a stored value may belong. They are equal if it has been counted.
+    pub(super) fn candidates(&self, token: Token, expires_at: Expiry) -> [Database; 2] {
+        let candidates = |counter: &mut Counter| {
+            if counter.foreign.contains(&token) {
+                [Database::ZERO; 2]
+            } else if counter.covers(token, expires_at) {
+                [counter.database; 2]
+            } else {
+                [Database::ZERO, counter.database]
+            }
+        };
+        self.with_counter(token, candidates).unwrap_or([Database::ZERO; 2])
     }
 
     pub(super) fn reset_range(&self, tokens: RangeInclusive<Token>) {
@@ -202,16 +237,14 @@ impl Databases {
         }
     }
 
-    /// Returns true if a numbered database may have keys in `range`.
-    pub fn are_used(&self, range: ShardRange) -> bool {
-        let is_used = |it: &Counter| it.next.is_some() || it.stats.key_count > 0;
-        self.counters.borrow().iter().any(|it| range.contains(it.slot.first()) && is_used(it))
-    }
-
     /// Divides the `total` of a store among the databases, or returns `None` until the scan is
     /// complete. The result has only the counts of keys, expiries and payload bytes. The bytes of
     /// hidden records count for database 0. Takes constant time.
-    pub fn divide(&self, range: ShardRange, total: &Stats) -> Option<[Stats; Database::COUNT]> {
+    pub(super) fn divide(
+        &self,
+        range: ShardRange,
+        total: &Stats,
+    ) -> Option<[Stats; Database::COUNT]> {
         let mut all = [Stats::default(); Database::COUNT];
         all[0] = *total;
         for counter in self.counters.borrow().iter().filter(|it| range.contains(it.slot.first())) {
@@ -269,7 +302,7 @@ impl Databases {
 
 /// Looks up the value of a key, even if it has expired. The outer `None` stands for unknown.
 #[expect(clippy::option_option, reason = "unknown, absent or present")]
-fn stored(store: &dyn Storage, token: Token, key: &[u8]) -> Option<Option<Stored>> {
+pub(super) fn stored(store: &dyn Storage, token: Token, key: &[u8]) -> Option<Option<Stored>> {
     let (expires_at, bytes) = match store.peek(token, key, WallTime::EPOCH) {
         Lookup::Found(record) => (record.expires_at, key.len() + record.value.len()),
         Lookup::Absent => return Some(None),

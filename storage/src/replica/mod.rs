@@ -30,6 +30,7 @@
 mod comparison;
 mod databases;
 mod expiries;
+mod flush;
 mod heads;
 mod store;
 #[cfg(all(test, feature = "file"))]
@@ -47,6 +48,7 @@ use rkyv::util::AlignedVec;
 
 pub use self::databases::Databases;
 pub use self::expiries::ExpiryObserver;
+use self::flush::{FilteredStore, Flushes};
 use self::heads::{DeltaHeads, Deltas};
 use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
@@ -101,7 +103,7 @@ struct Queue<S> {
 
 /// A store together with its replica state.
 pub struct ReplicaStore<S> {
-    store: Box<dyn Storage>,
+    store: FilteredStore,
     /// The current durability, which starts as the store's own but can be changed.
     durability: Durability,
     /// The durability with which the store was opened.
@@ -128,8 +130,9 @@ impl<S> ReplicaStore<S> {
     /// Creates a replica on a store that was just opened with the given durability.
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
         let databases = Rc::new(Databases::new(&*store));
+        let flushes = Rc::new(Flushes::default());
         Self {
-            store,
+            store: FilteredStore::new(store, Rc::clone(&flushes)),
             durability,
             store_durability: durability,
             queues: BTreeMap::new(),
@@ -146,6 +149,7 @@ impl<S> ReplicaStore<S> {
                 observer: None,
                 expiry_observer: None,
                 databases,
+                flushes,
                 heads: DeltaHeads::default(),
                 lease: Lease::default(),
             },
@@ -184,8 +188,10 @@ impl<S> ReplicaStore<S> {
         &self.consumers.databases
     }
 
-    /// Does a bounded part of the scan that [`Databases::divide`] needs, given the store's range.
+    /// Does a bounded part of the scan that [`ReplicaStore::count_by_database`] needs, given the store's
+    /// range. Panics while the store [is reclaiming](ReplicaStore::is_reclaiming).
     pub fn count_databases(&mut self, range: ShardRange, now: WallTime) -> Step<()> {
+        assert!(!self.is_reclaiming(), "the counters must know the flushed keys of database 0");
         self.consumers.databases.scan(&mut *self.store, range, now)
     }
 
@@ -392,8 +398,7 @@ impl<S> ReplicaStore<S> {
 
     /// Returns true if the store has neither values nor tombstones.
     pub fn is_empty(&self) -> bool {
-        let stats = self.store.stats();
-        stats.is_empty()
+        self.store.stats().is_empty()
     }
 
     /// Returns the highest version that the store has ever used.
@@ -419,6 +424,7 @@ impl<S> ReplicaStore<S> {
         self.consumers.heads.before_removal(&mut *self.store, Token::MIN..=Token::MAX)?;
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
+        self.store.on_cleared(version);
         self.databases().reset(&*self.store);
         self.consumers.lease.on_cleared();
         self.consumers.notify(StoreEvent::Cleared);
@@ -493,6 +499,7 @@ impl<S> ReplicaStore<S> {
         now: WallTime,
         reserve: Reserve,
     ) -> Result<(), Error> {
+        let mutation = &self.consumers.flushes.mask(mutation);
         let repair = |it: &mut dyn Storage| it.repair(token, mutation, now, reserve);
         self.consumers.write(&mut *self.store, token, mutation, repair).map(drop)
     }
@@ -528,6 +535,7 @@ impl<S> ReplicaStore<S> {
         }
         self.consumers.notify(StoreEvent::Cleared);
         self.databases().reset_range(first..=last);
+        self.forget_flushed_counts();
         self.store.purge_range(first, last, budget)
     }
 
@@ -536,9 +544,12 @@ impl<S> ReplicaStore<S> {
     pub fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.consumers.observer = Some(Observer::clone(&observer));
         let databases = Rc::clone(&self.consumers.databases);
+        let flushes = Rc::clone(&self.consumers.flushes);
         self.store.set_observer(Rc::new(move |event| {
-            databases.on_event(&event);
-            observer(event);
+            if !flushes.on_event(&event, &databases) {
+                databases.on_event(&event);
+                observer(event);
+            }
         }))
     }
 

@@ -9,6 +9,7 @@ use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 use super::Databases;
 use super::expiries::{ExpiryObserver, replaced_expiry};
+use super::flush::Flushes;
 use super::heads::DeltaHeads;
 use crate::backend::{self, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket};
 use crate::budget::Lease;
@@ -30,6 +31,7 @@ pub(super) struct ChangeConsumers {
     pub(super) observer: Option<Observer>,
     pub(super) expiry_observer: Option<Rc<dyn ExpiryObserver>>,
     pub(super) databases: Rc<Databases>,
+    pub(super) flushes: Rc<Flushes>,
     pub(super) heads: DeltaHeads,
     pub(super) lease: Lease,
 }
@@ -152,19 +154,21 @@ impl RecordStore for StoreView<'_> {
 
     #[inline]
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
+        let mutation = &self.consumers.flushes.mask(mutation);
         let apply = |it: &mut dyn Storage| it.apply(token, mutation, self.now);
         let result = self.consumers.write(self.store, token, mutation, apply);
         self.on_result(result)
     }
 
     fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
+        let mutation = &self.consumers.flushes.mask(mutation);
         let repair = |it: &mut dyn Storage| it.repair(token, mutation, self.now, self.reserve);
         let result = self.consumers.write(self.store, token, mutation, repair);
         self.on_result(result)
     }
 
     #[inline]
-    fn flush_cutoff(&self) -> Version {
-        self.store.floor()
+    fn flush_cutoff(&self, key: &[u8]) -> Version {
+        self.store.floor().max(self.consumers.flushes.cutoff(key))
     }
 }

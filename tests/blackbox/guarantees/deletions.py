@@ -124,37 +124,37 @@ def tombstones_are_collected(cluster):
     until(lambda: tombstones(cluster) + sum(node.metric("keys") for node in cluster.nodes) == 0, "empty stores")
 
 
-@check(storage=["file"])
-def flush_removes_earlier_writes(cluster):
-    """`FLUSHALL` removes all earlier data on all nodes. As an exception, nodes that are partitioned from the rest and
-    hold a majority of a key's replicas continue from that key's old value.
+@check(storage=["file"], flush=["FLUSHDB", "FLUSHALL"])
+def flush_removes_earlier_writes(cluster, flush):
+    """A flush removes all earlier data of its databases on all nodes. As an exception, nodes that are partitioned from
+    the rest and hold a majority of a key's replicas continue from that key's old value.
     """
     nodes = cluster.start(skew=True)
     for flusher in nodes[:3]:
         keys = {key: None for node in nodes for key in node.client.write(f"{flusher}{node}", 20)}
-        flusher.client.must("FLUSHALL")
-        cluster.expect_values(keys, f"keys survive FLUSHALL through {flusher}")
+        flusher.client.must(flush)
+        cluster.expect_values(keys, f"keys survive {flush} through {flusher}")
     keys = dict.fromkeys(nodes[0].client.write("missed", 100))
     nodes[0].kill()
-    nodes[1].client.must("FLUSHALL")
+    nodes[1].client.must(flush)
     cluster.kill(cluster.live())
     cluster.revive()
-    cluster.expect_values(keys, "keys survive a FLUSHALL that one node missed", ["all", "one"])
+    cluster.expect_values(keys, f"keys survive a {flush} that one node missed", ["all", "one"])
 
 
-@check()
-def flush_keeps_later_writes(cluster):
-    """A write that begins after the reply to `FLUSHALL` is not removed by that flush."""
+@check(flush=["FLUSHALL", "FLUSHDB"])
+def flush_keeps_later_writes(cluster, flush):
+    """A write that begins after the reply to a flush is not removed by that flush."""
     nodes = cluster.start(skew=True)
     for flusher, paused in (nodes[0], None), (nodes[1], None), (nodes[0], nodes[1]):
         cluster.any().write("before", 10)
         paused and paused.pause()
-        flusher.client.must("FLUSHALL")
+        flusher.client.must(flush)
         paused and paused.resume()
         data = {key: value for node in nodes[1:] + nodes[:1] for key, value in node.client.write(node, 20).items()}
         cluster.settle()
         cluster.repair()
-        cluster.expect_values(data, f"writes after FLUSHALL through {flusher} are lost", ["all"])
+        cluster.expect_values(data, f"writes after {flush} through {flusher} are lost", ["all"])
 
 
 @check(storage=["file"])

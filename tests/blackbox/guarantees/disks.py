@@ -9,7 +9,7 @@ from harness import PATIENT, Load, expect, expect_none, failed, frozen, refused,
 from registry import check
 
 
-@check(nodes=[1, 3], storage=["file"], remedy=["restart and DEL", "DEL", "FLUSHALL"])
+@check(nodes=[1, 3], storage=["file"], remedy=["restart and DEL", "DEL", "FLUSHALL", "FLUSHDB"])
 def full_disks_can_be_freed(cluster, remedy):
     """On full disks, keys can be read, deleted and flushed, also after a restart and however many writes were rejected.
     Writes are then accepted again.
@@ -34,14 +34,14 @@ def full_disks_can_be_freed(cluster, remedy):
     lengths = first.client.pipeline(("LLEN", key) for key in lists)
     expect_none((length for length in lengths if length != 200), "reads of lists went wrong")
     expect(first.client("GET", large[0]) == value, "a value cannot be read")
-    removals = [("FLUSHALL",)] if remedy == "FLUSHALL" else [("DEL", key) for key in large + lists]
+    removals = [(remedy,)] if remedy.startswith("FLUSH") else [("DEL", key) for key in large + lists]
     expect_none(filter(failed, first.client.pipeline(removals)), f"of {len(removals)} removals failed")
     cluster.expect_values(first.client.write("after", 40, value) | dict.fromkeys(lists + large), "keys are wrong")
     until(lambda: all(node.answers("/readyz/writes") for node in cluster.nodes), "/readyz/writes to return 200")
     sample = {key: replies[key] for key in list(replies)[::23]}
     for (key, reply), exists in zip(sample.items(), first.client.retry(("EXISTS", key) for key in sample)):
         expect(not exists or not refused(reply), f"{key} exists after {reply}")
-        expect(failed(reply) or exists == (remedy != "FLUSHALL"), f"EXISTS {key} answered {exists}")
+        expect(failed(reply) or exists == remedy.endswith("DEL"), f"EXISTS {key} answered {exists}")
 
 
 @check(nodes=[1], storage=["file"])

@@ -67,6 +67,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Token, TokenKey, probe};
 
 use self::report::Report;
@@ -166,12 +167,18 @@ fn token_key() -> TokenKey {
     KEY.clone()
 }
 
+/// Returns the database that the flushes of a run remove, or `None` for all. Every key is in database 0.
+fn flushed_database(seed: u64) -> Option<Database> {
+    (seed % 2 == 1).then_some(Database::ZERO)
+}
+
 fn token_of(key: &[u8]) -> Token {
     token_key().token(key)
 }
 
 /// Probes that a large batch of runs must reach at least once.
 const REQUIRED_PROBES: &[&str] = &[
+    "a flushed value is reclaimed",
     "mark during an excerpt",
     "write made again",
     "write superseded",

@@ -1,5 +1,6 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
+pub mod flushes;
 pub mod transactions;
 pub mod watches;
 

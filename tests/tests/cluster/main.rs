@@ -20,6 +20,7 @@ mod embedded;
 mod eviction;
 mod expiry_events;
 mod faults;
+mod flushes;
 mod forming;
 mod full;
 mod handshakes;

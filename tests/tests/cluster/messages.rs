@@ -60,20 +60,22 @@ fn restarted_node_learns_of_subscriptions() {
 #[ignore = "slow"]
 fn messages_right_after_a_restart_arrive() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
-    for _ in 0..3 {
+    // The last messages of a round may still be in flight, so each round has its own channel.
+    for channel in ["a", "b", "c"] {
         let mut subscriber = cluster.members[1].connect();
-        subscriber.cmd("SUBSCRIBE c");
+        subscriber.call(&["SUBSCRIBE", channel]);
         cluster.members[2].kill_and_restart();
         let mut publisher = cluster.members[2].connect();
-        publisher.cmd("PUBLISH c plain");
-        publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
-        publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
+        publisher.call(&["PUBLISH", channel, "plain"]);
+        publisher.call(&["EVAL", "redis.call('PUBLISH', ARGV[1], 'script')", "0", channel]);
+        publisher.exec(&[&["PUBLISH", channel, "transaction"]]);
         // If the first messages were lost, this one arrives in their place.
         wait_for("a message arrives", || {
-            publisher.cmd_text("PUBLISH c last") == "1" && !subscriber.has_no_input()
+            publisher.cmd_text(&format!("PUBLISH {channel} last")) == "1"
+                && !subscriber.has_no_input()
         });
         for expected in ["plain", "script", "transaction"] {
-            assert_eq!(subscriber.reply_text(), format!("message c {expected}"));
+            assert_eq!(subscriber.reply_text(), format!("message {channel} {expected}"));
         }
     }
 }

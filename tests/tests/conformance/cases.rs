@@ -97,6 +97,11 @@ impl std::fmt::Display for Case {
 }
 
 impl Case {
+    /// Returns true if the request has this argument, in any case.
+    pub(crate) fn has_word(&self, word: &str) -> bool {
+        self.template.iter().any(|it| it.eq_ignore_ascii_case(word))
+    }
+
     /// Returns the cases of a request for the initial values that suit it, and for one that does not.
     fn variants(command: &'static Command, template: &Request) -> Vec<Self> {
         let arguments: Vec<&[u8]> = template.iter().map(String::as_bytes).collect();

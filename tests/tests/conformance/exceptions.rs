@@ -44,6 +44,8 @@ struct Exception {
     contexts: &'static [Context],
     routes: &'static [Route],
     aspects: &'static [Aspect],
+    /// An option that the request must have.
+    option: Option<&'static str>,
     tolerance: Tolerance,
     reason: Reason,
 }
@@ -54,12 +56,16 @@ const fn exception(
     tolerance: Tolerance,
     reason: Reason,
 ) -> Exception {
-    Exception { commands, contexts: &[], routes: &[], aspects, tolerance, reason }
+    Exception { commands, contexts: &[], routes: &[], aspects, option: None, tolerance, reason }
 }
 
 impl Exception {
     const fn only_in(self, contexts: &'static [Context]) -> Self {
         Self { contexts, ..self }
+    }
+
+    const fn only_with(self, option: &'static str) -> Self {
+        Self { option: Some(option), ..self }
     }
 
     const fn only_by(self, routes: &'static [Route]) -> Self {
@@ -87,13 +93,14 @@ const EXCEPTIONS: &[Exception] = {
         exception("", &[Aspect::Statistics], Anything, ROLLBACK).only_by(&[Route::ScriptRaisingError]),
         exception("hgetall hkeys hscan hvals sdiff sinter smembers sscan sunion", REPLY, AnyOrder,
             Documented("Larger hashes, sets and samples are in no particular order.")).only_in(PEER),
-        exception("flushall flushdb", &[Aspect::Isolation], Anything,
-            Documented("`FLUSHDB` and `FLUSHALL` divide a transaction")),
-        exception("dbsize keys randomkey scan", &[Aspect::Isolation], Anything,
-            Documented("So do `SCAN`, `KEYS`, `DBSIZE` and `RANDOMKEY` in a sharded database")).only_in(&[Context::Sharded]),
+        exception("flushall", &[Aspect::Isolation], Anything,
+            Documented("In a cluster, `FLUSHALL` divides a transaction")).only_in(CLUSTER),
+        exception("dbsize flushdb keys randomkey scan", &[Aspect::Isolation], Anything,
+            Documented("So do `FLUSHDB`, `SCAN`, `KEYS`, `DBSIZE` and `RANDOMKEY` in a sharded database")).only_in(&[Context::Sharded]),
         exception("", &[Aspect::Invalidations], AtLeast,
             Documented("In a cluster, an invalidation can be repeated later.")).only_in(CLUSTER),
         exception("move", &[], Anything, Documented("nothing is atomic across slots")).only_in(CLUSTER),
+        exception("copy", &[], Anything, Documented("nothing is atomic across slots")).only_with("DB").only_in(CLUSTER),
         exception("memory|usage object|freq", &[Aspect::Reply, Aspect::Statistics], Anything,
             Documented("`MEMORY USAGE` and `OBJECT FREQ` depend on the backend")),
         exception("gridkv|dump", REPLY, AnyNumbers, Undetermined),
@@ -103,6 +110,7 @@ const EXCEPTIONS: &[Exception] = {
         exception("hexpire hexpireat", &[Aspect::State], AnyNumbers,
             Documented("Expiry times end in the year 10889.")).only_in(PEER),
         exception("hexpireat hpexpireat", &[Aspect::Events], Anything, Documented("There is no `hexpired`")).only_in(PEER),
+        exception("xadd", &[Aspect::Events], Anything, Documented("no `xtrim` for `XADD`")).only_in(PEER),
         exception("ltrim xgroup|setid", &[Aspect::Events], Anything,
             Documented("Commands that change nothing usually have no event.")).only_in(PEER),
         exception("bitfield", NOTIFICATIONS, Anything,
@@ -151,17 +159,22 @@ pub(crate) fn are_equivalent(
 ) -> bool {
     let are_equal_after =
         |normalize: fn(&str) -> String| normalize(descriptions[0]) == normalize(descriptions[1]);
+    let has_option = |it: &&Exception| it.option.is_none_or(|option| trial.case.has_word(option));
     descriptions[0] == descriptions[1]
         || differ_only_in_times(descriptions)
-        || find(context, trial.case.command, trial.route, aspect).any(|it| match it.tolerance {
-            Tolerance::Anything => true,
-            Tolerance::AtLeast => {
-                let [expected, seen] = descriptions.map(|it| it.split(';').map(str::trim));
-                expected.zip(seen).all(|(expected, seen)| expected.is_empty() || expected == seen)
-            }
-            Tolerance::AnyOrder => are_equal_after(sorted),
-            Tolerance::AnyNumbers => {
-                are_equal_after(|it| it.replace(|it: char| it.is_ascii_digit(), ""))
+        || find(context, trial.case.command, trial.route, aspect).filter(has_option).any(|it| {
+            match it.tolerance {
+                Tolerance::Anything => true,
+                Tolerance::AtLeast => {
+                    let [expected, seen] = descriptions.map(|it| it.split(';').map(str::trim));
+                    expected
+                        .zip(seen)
+                        .all(|(expected, seen)| expected.is_empty() || expected == seen)
+                }
+                Tolerance::AnyOrder => are_equal_after(sorted),
+                Tolerance::AnyNumbers => {
+                    are_equal_after(|it| it.replace(|it: char| it.is_ascii_digit(), ""))
+                }
             }
         })
 }

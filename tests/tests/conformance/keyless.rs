@@ -59,7 +59,8 @@ pub(crate) fn check(server: &Server, context: Context) {
         if has_cases || command.has(Flag::Immediate) || may_divide(context, command) {
             continue;
         }
-        for at in command.key_indexes(request.len()) {
+        let args: Vec<_> = request.iter().map(String::as_bytes).collect();
+        for at in command.key_positions(&args).collect::<Vec<_>>() {
             request[at].insert_str(0, "{t}");
         }
         found.extend(problem(server, number, &request).map(|it| format!("{}: {it}", command.name)));

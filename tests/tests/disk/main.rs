@@ -8,6 +8,7 @@ mod data_directory;
 mod data_ring;
 mod disk_reads;
 mod durability;
+mod flushes;
 mod hashes;
 mod idle;
 mod interval;

@@ -98,9 +98,9 @@ fn acl_rules_and_tracking_use_names() {
     assert_contains(&admin.cmd_text("ACL LOG 1"), &["object other "]);
     check_replies(&mut app, "CLIENT TRACKING ON; GET app:n => 1");
     admin.cmd_ok("FLUSHDB");
-    assert_eq!(app.reply_text(), "invalidate app:n");
+    assert_eq!(app.reply_text(), "invalidate -");
     check_replies(&mut admin, "ACL SETUSER app -@connection; WATCH k; MULTI; SELECT 5 => QUEUED");
-    admin.assert_error("EXEC", "EXECABORT");
+    check_replies(&mut admin, "EXEC => OK");
     app.assert_error("SELECT 4", "NOPERM");
 }
 

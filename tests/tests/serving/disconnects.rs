@@ -62,8 +62,11 @@ fn shutdown_waits_for_a_progressing_transaction() {
     let (mut client, keys) = (node.connect(), numbered_keys(300));
     client.set_each(&keys, "0");
     keys.iter().for_each(|key| control.put_on_disk(key));
-    let lines = keys.iter().map(|key| format!("INCR {key}\r\nCLIENT UNPAUSE\r\n"));
-    client.send_raw(format!("MULTI\r\n{}EXEC\r\n", String::from_iter(lines)).as_bytes());
+    // The keys are not declared, so they are read one at a time.
+    let script = "local sums = {} for i, key in ipairs(ARGV) do sums[i] = redis.call('INCR', key) end \
+                  return sums";
+    let arguments = ["EVAL", script, "0"].into_iter().chain(keys.iter().map(String::as_str));
+    client.send(&Vec::from_iter(arguments));
     wait_for("the first read", || !control.reads().is_empty());
     let (stopping, started_at) = (std::thread::spawn(|| node.stop()), Instant::now());
     wait_for("the timeout passes", || {

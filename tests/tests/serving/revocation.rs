@@ -119,25 +119,25 @@ fn revocation_applies_to_unread_merged_requests() {
 
 #[test]
 fn revocation_ends_a_transaction_that_runs_in_parts() {
-    /// A command that is a part of its own.
-    const STEP: &[&str] = &["CLIENT", "UNPAUSE"];
     let node = start(&[]);
     let mut admin = node.connect();
-    for revocation in ["ACL DELUSER app", "ACL SETUSER app resetkeys", "ACL SETUSER app -set"] {
+    // Each command without keys is a part of its own.
+    let change = ["CONFIG", "SET", "maxclients", "77"];
+    for revocation in ["ACL DELUSER app", "ACL SETUSER app -config"] {
         admin.cmd_ok(CREATE);
         let mut client = node.connect();
         client.cmd_ok("AUTH app a");
         // This stands for another client's revocation during the first part.
         let revocation: Vec<_> = revocation.split(' ').collect();
-        let reply = client.try_exec(&[STEP, &revocation, STEP, &["SET", "k", "v"]]);
+        let reply = client.try_exec(&[&revocation, &change]);
         assert!(flatten(&reply).contains("NOPERM"), "{reply:?}");
-        check_replies(&mut admin, "GET k => -");
+        assert_ne!(admin.cmd_text("CONFIG GET maxclients"), "maxclients 77");
     }
     // As in Valkey, the commands that are still permitted run.
-    let requests: [&[&str]; 4] =
-        [&["ACL", "SETUSER", "default", "-get"], STEP, &["GET", "k"], &["INCR", "k"]];
+    let requests: [&[&str]; 3] =
+        [&["ACL", "SETUSER", "default", "-config"], &change, &["CLIENT", "UNPAUSE"]];
     let reply = flatten(&admin.try_exec(&requests));
-    assert!(reply.starts_with("OK OK NOPERM") && reply.ends_with(" 1"), "{reply}");
+    assert!(reply.starts_with("OK NOPERM") && reply.ends_with(" OK"), "{reply}");
 }
 
 #[test]

@@ -111,9 +111,14 @@ impl Database {
         number.try_into().ok().map(Self).filter(|it| it.index() < Self::COUNT)
     }
 
+    /// Iterates over all databases, in order.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..Self::COUNT).filter_map(Self::new)
+    }
+
     /// Iterates over the databases other than 0.
     pub fn numbered() -> impl Iterator<Item = Self> {
-        (1..Self::COUNT).filter_map(Self::new)
+        Self::all().skip(1)
     }
 
     /// Returns the database of a stored key.
@@ -126,7 +131,13 @@ impl Database {
         }
     }
 
-    /// Returns the number.
+    /// Returns the number, for a message or a file.
+    #[must_use]
+    pub const fn number(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the number, as an index.
     #[must_use]
     pub const fn index(self) -> usize {
         self.0 as usize

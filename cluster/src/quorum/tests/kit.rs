@@ -65,7 +65,7 @@ impl RecordStore for Store {
         Ok(Applied::Won { replaced })
     }
 
-    fn flush_cutoff(&self) -> Version {
+    fn flush_cutoff(&self, _: &[u8]) -> Version {
         self.floor
     }
 }

@@ -1,4 +1,4 @@
-//! Delays the result of a chosen flush (`FLUSHALL`) until all clocks have passed its cutoff.
+//! Delays the result of a chosen flush until all clocks have passed its cutoff.
 //!
 //! A member that was unreachable during the decision keeps accepting writes until it learns of the
 //! flush. To cover those writes, the cutoff is set ahead of the clocks
@@ -84,6 +84,6 @@ impl Proposal {
         let are_all_frozen =
             !self.has_promise_timed_out && self.context.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
         let is_pending = self.change.is_flush() && !are_all_frozen;
-        is_pending.then_some(Timestamp(self.value.flush_timestamp))
+        is_pending.then_some(Timestamp(self.value.flush_timestamp()))
     }
 }

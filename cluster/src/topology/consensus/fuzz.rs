@@ -6,6 +6,8 @@ use std::num::NonZeroU8;
 use super::acceptor::Vote;
 use super::*;
 use crate::fuzz::{self, Corpus, Source};
+use crate::model::Timestamp;
+use crate::model::token::database::Database;
 use crate::topology::slots::Backfill;
 use crate::topology::tests::member as valid_member;
 
@@ -150,7 +152,10 @@ fn tamper(source: &mut Source<'_>, topology: &mut Topology) {
             let node = topology.members[index].node;
             topology.members[index] = Member { node, ..member(source) };
         }
-        7 => topology.flush_timestamp = source.number(),
+        7 => {
+            let cutoff = Timestamp(source.number());
+            topology.flushes = topology.flushes.with_database(Database::ZERO, cutoff);
+        }
         _ => topology.replica_count = source.byte(),
     }
 }
@@ -196,7 +201,8 @@ pub(crate) fn local_config(source: &mut Source<'_>) -> LocalConfig {
 pub(crate) fn change(source: &mut Source<'_>) -> Change {
     let id = pick_member(source).id;
     match source.below(12) {
-        0 | 1 => Change::Flush { timestamp: source.number(), node: u16::from(source.byte()) },
+        0 => Change::Flush { timestamp: source.number(), node: u16::from(source.byte()) },
+        1 => Change::FlushDatabase { timestamp: source.number(), database: source.byte() % 17 },
         2 => Change::Leave { id, is_forced: source.flag() },
         3 => Change::CancelLeave { id },
         4 => Change::SetReplicas {

@@ -132,7 +132,7 @@ impl Consensus {
             self.respond_with_update(reply_to, base);
         }
         self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
-        let has_flushed = previous.is_some_and(|it| it.flush_cutoff() < topology.flush_cutoff());
+        let has_flushed = previous.is_some_and(|it| it.flushes != topology.flushes);
         self.revise_queue(topology, steps, has_flushed);
         self.retry_at = (!self.queue.is_empty()).then(|| now + self.proposal_delay());
         true

@@ -20,7 +20,7 @@ use super::update::{Stamp, TopologyUpdate};
 use crate::model::time::Instant;
 use crate::model::{NodeId, Timestamp};
 use crate::topology::replica_set::majority;
-use crate::topology::{Change, FLUSH_TIMESTAMP_MAX, Member, Topology};
+use crate::topology::{Change, Member, Topology};
 
 /// The state of a proposal after an event, which determines the caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl Proposal {
             return Progress::Pending;
         }
         let drift_bound = self.context.started_at.wall() + self.context.drift_max;
-        let cutoff_bound = Timestamp(self.base.flush_timestamp).wall() + PROMISE_TIMEOUT;
+        let cutoff_bound = Timestamp(self.base.flush_timestamp()).wall() + PROMISE_TIMEOUT;
         let clock_bound = Timestamp::from_wall(drift_bound.max(cutoff_bound)).0;
         self.has_promise_timed_out = true;
         self.promises.values_mut().for_each(|it| it.latest = it.latest.max(clock_bound));
@@ -220,12 +220,10 @@ impl Proposal {
     /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
     /// every write that they have accepted, and they accept no more until the decision is known.
     fn raise_cutoff(&mut self) {
-        let Change::Flush { timestamp: cutoff, node } = self.change else { return };
         let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
-        if latest < FLUSH_TIMESTAMP_MAX {
-            let applies =
-                self.set_change(Change::Flush { timestamp: cutoff.max(latest + 1), node });
-            assert!(applies, "a higher cutoff is a valid change");
+        if self.change.is_flush() {
+            // This fails only if a member has reported a clock that is out of range.
+            self.set_change(self.change.not_before(latest.saturating_add(1)));
         }
     }
 
@@ -253,6 +251,7 @@ mod tests {
     use super::Progress::{Chosen, MustFreeze, Pending, Promised};
     use super::*;
     use crate::model::time::WallTime;
+    use crate::topology::FLUSH_TIMESTAMP_MAX;
     use crate::topology::tests::{member, topology};
 
     fn empty_promise() -> Promise {
@@ -319,7 +318,7 @@ mod tests {
             for number in 1..=3 {
                 proposal.on_promise(NodeId(number), Promise { latest, ..empty_promise() });
             }
-            assert_eq!((proposal.is_accepting, proposal.value.flush_timestamp), (true, cutoff));
+            assert_eq!((proposal.is_accepting, proposal.value.flush_timestamp()), (true, cutoff));
         }
     }
 
@@ -356,7 +355,7 @@ mod tests {
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise(NodeId(3), promise(None)), Promised);
-        assert!(proposal.is_own_request && proposal.value.flush_timestamp == 101);
+        assert!(proposal.is_own_request && proposal.value.flush_timestamp() == 101);
 
         // The third member may also have accepted the change, in which case it is chosen.
         let mut proposal = new_proposal();
@@ -395,7 +394,7 @@ mod tests {
         let ahead = Promise { latest: 900, ..empty_promise() };
         assert_eq!(proposal.on_promise(NodeId(3), ahead), Pending, "one may be ahead");
         assert_eq!(proposal.on_promise(NodeId(2), empty_promise()), Promised);
-        assert_eq!(proposal.value.flush_timestamp, 901);
+        assert_eq!(proposal.value.flush_timestamp(), 901);
         assert_eq!(proposal.value.epoch, base.epoch + 1);
     }
 
@@ -418,7 +417,7 @@ mod tests {
             assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
             proposal.on_promise(NodeId(3), Promise { latest, ..empty_promise() });
             assert_eq!(proposal.on_promise_timeout(), Promised);
-            assert_eq!(proposal.value.flush_timestamp, cutoff);
+            assert_eq!(proposal.value.flush_timestamp(), cutoff);
         }
     }
 

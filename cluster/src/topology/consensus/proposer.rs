@@ -31,12 +31,7 @@ impl ChangeRequest {
     /// Returns the change to propose for this request and the resulting topology. A flush always
     /// gets a cutoff above the previous one, because it must also remove the writes made since.
     pub(super) fn resolve(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
-        let change = match self.change {
-            Change::Flush { timestamp, node } => {
-                Change::Flush { timestamp: timestamp.max(base.flush_timestamp + 1), node }
-            }
-            _ => self.change.clone(),
-        };
+        let change = self.change.not_before(base.flush_timestamp() + 1);
         let next = base.apply(&change)?;
         let allows_loss = self.accepts_loss || matches!(change, Change::Revoke(_));
         if next.is_some() && !allows_loss && base.slots_lost_by(&change) > 0 {
@@ -238,8 +233,8 @@ impl Consensus {
     }
 
     /// Removes and returns the change requests that a chosen proposal satisfies. A flush satisfies
-    /// all flush requests queued before the members were asked to freeze, so concurrent requests
-    /// share one epoch.
+    /// all requests that it covers and that were queued before the members were asked to freeze, so
+    /// concurrent requests share one epoch.
     fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
         if !proposal.is_own_request {
             return Vec::new();
@@ -247,7 +242,8 @@ impl Consensus {
         let batch_len = if proposal.change.is_flush() { proposal.context.queue_len } else { 1 };
         let (mut fulfilled, mut remaining) = (Vec::new(), VecDeque::new());
         for (index, request) in std::mem::take(&mut self.queue).into_iter().enumerate() {
-            let is_fulfilled = index == 0 || (index < batch_len && request.change.is_flush());
+            let is_fulfilled =
+                index == 0 || (index < batch_len && proposal.change.covers(&request.change));
             if is_fulfilled {
                 fulfilled.push(request);
             } else {

@@ -175,6 +175,9 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
             }
             let expiry = options.expiry.filter(|_| may_set_expiry).unwrap_or(Expiry::Keep);
             let expires_at = expiry.resolve(call.view.now(), previous_expiry);
+            if previous_expiry.is_some() && expires_at.is_none() {
+                call.view.changed_keys().on_detail(Detail::RemovedExpiry);
+            }
             call.view.write_or_remove(call.key, sum.as_bytes(), expires_at)?;
             [sum, added]
         }

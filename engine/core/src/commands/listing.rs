@@ -1,13 +1,14 @@
-//! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` within a transaction or script.
+//! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` within a transaction or script, and flushes within `MULTI`.
 //!
 //! They see its earlier writes, and no other client's write until it ends: the scanned range is
 //! frozen, or its slot leader runs nothing else. A transaction carries them as
 //!
 //! ```text
-//!   GRIDKV LIST anchor command [argument ...]
+//!   GRIDKV LIST|CLEAR anchor command [argument ...]
 //! ```
 //!
-//! The [anchor](super::databases) is a key that selects the database, and in a cluster its slot.
+//! The [anchor](super::databases) is a key that selects the database, and in a cluster its slot. A
+//! flush deletes the keys one by one, so that it commits or is rolled back with the other writes.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -29,7 +30,7 @@ use crate::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, ScanStep};
 use crate::shard::View;
 use crate::shard::view::task_reads::Usage;
 
-/// Adds a request with [`Flag::ListsKeys`] on `database` to a transaction.
+/// Adds a request with [`Flag::ListsKeys`] or [`Flag::Flushes`] on `database` to a transaction.
 pub fn push(
     transaction: &mut Transaction,
     database: Database,
@@ -37,36 +38,56 @@ pub fn push(
     args: &[&[u8]],
 ) {
     let anchor = anchor(database);
-    let args = [&[&b"GRIDKV"[..], b"LIST", &anchor], args].concat();
+    let args = [&[b"GRIDKV", wrapper_name(command), &anchor], args].concat();
     transaction.push(lookup(&args).expect("the command is in the table"), command, &args);
 }
 
-/// `GRIDKV LIST`
+fn wrapper_name(command: &Command) -> &'static [u8] {
+    if command.has(Flag::Flushes) { b"CLEAR" } else { b"LIST" }
+}
+
+/// Checks the arguments of `FLUSHDB` or `FLUSHALL`. `ASYNC` and `SYNC` have the same effect.
+///
+/// # Errors
+///
+/// A syntax error.
+pub fn check_flush_mode(args: &[impl AsRef<[u8]>]) -> Result {
+    let is_mode = |arg: &[u8]| is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC");
+    match args {
+        [_] => Ok(()),
+        [_, mode] if is_mode(mode.as_ref()) => Ok(()),
+        _ => Err(Failure::Syntax),
+    }
+}
+
+/// `GRIDKV LIST` and `GRIDKV CLEAR`
 pub(super) fn execute(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let is_valid = |it: &Command| it.has(Flag::ListsKeys) && it.accepts_arity(args.len() - 3);
+    let is_valid = |it: &Command| {
+        it.uses_all_keys() && it.accepts_arity(args.len() - 3) && args[1] == wrapper_name(it)
+    };
     if !lookup(&args[3..]).is_some_and(is_valid) {
         return Err(Failure::Syntax);
     }
     run(scope, Database::of(args[2]), &args[3..], reply)
 }
 
-/// Runs a request with [`Flag::ListsKeys`]. The cost is linear in the keys that it scans.
+/// Runs a request that [uses all keys](Command::uses_all_keys). The cost is linear in the keys that it scans.
 pub(crate) fn run(
     scope: &mut TxnScope<'_>,
     database: Database,
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let slot = scope.view.token_key().database_slot(database);
-    if !scope.may_list(slot) {
-        return Err(Failure::limit(format!(
-            "{} needs all keys of the database in one slot: use one of the databases 1 to 15, or a \
-             cluster with --database-0 single",
-            crate::exec::text(args[0]).to_ascii_uppercase()
-        )));
+    let is_flushall = is_keyword(args[0], "FLUSHALL");
+    if is_flushall || is_keyword(args[0], "FLUSHDB") {
+        check_flush_mode(args)?;
+        for database in Database::all().filter(|it| is_flushall || *it == database) {
+            Listing::new(scope, database, args[0])?.remove_all()?;
+        }
+        reply.ok();
+        return Ok(());
     }
-    let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
-    let mut listing = Listing { view: scope.view, database, tokens };
+    let mut listing = Listing::new(scope, database, args[0])?;
     if is_keyword(args[0], "DBSIZE") {
         reply.count(listing.count()?);
     } else if is_keyword(args[0], "RANDOMKEY") {
@@ -85,7 +106,34 @@ struct Listing<'a> {
     tokens: RangeInclusive<Token>,
 }
 
-impl Listing<'_> {
+impl<'a> Listing<'a> {
+    /// Fails unless the transaction can isolate the database. The error names `command`.
+    fn new(scope: &'a mut TxnScope<'_>, database: Database, command: &[u8]) -> Result<Self> {
+        let slot = scope.view.token_key().database_slot(database);
+        if !scope.may_list(slot) {
+            return Err(Failure::limit(format!(
+                "{} needs all keys of the database in one slot: use one of the databases 1 to 15, or a \
+                 cluster with --database-0 single",
+                crate::exec::text(command).to_ascii_uppercase()
+            )));
+        }
+        let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
+        Ok(Self { view: scope.view, database, tokens })
+    }
+
+    fn remove_all(&mut self) -> Result {
+        let mut next = Some(*self.tokens.start());
+        while let Some(from) = next {
+            let keys;
+            (keys, next) = self.step(from, STEP_INDEX_SLOTS)?;
+            self.view.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Version)))?;
+            for key in &keys {
+                self.view.run_paced(|view| view.remove(view.key(key)))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Scans about `budget` index slots of one shard.
     fn step(&mut self, from: Token, budget: usize) -> Result<ScanStep<Token>> {
         let (database, last) = (self.database, *self.tokens.end());

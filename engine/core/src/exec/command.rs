@@ -188,7 +188,7 @@ pub enum Flag {
     Internal,
     /// It may use keys that are not among its arguments.
     FindsKeys,
-    /// It runs in the driver, except as part of a transaction. See [`listing`](crate::commands::listing).
+    /// It lists or counts the keys of a database.
     ListsKeys,
     /// It deletes all keys of a database, or of all databases.
     Flushes,
@@ -318,10 +318,16 @@ impl Command {
         matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::MultiKey(_) | Run::Publish(_))
     }
 
+    /// Returns true if the command lists or removes all keys. It runs in the driver, except as part of a
+    /// transaction that can isolate them. See [`listing`](crate::commands::listing).
+    pub fn uses_all_keys(&self) -> bool {
+        self.has(Flag::Flushes) || self.has(Flag::ListsKeys)
+    }
+
     /// Returns true if the command uses all keys outside the executor. The requests of a transaction before
     /// and after it then commit separately.
     pub fn divides_transaction(&self) -> bool {
-        matches!(self.run, Run::Task) && (self.has(Flag::Flushes) || self.has(Flag::ListsKeys))
+        matches!(self.run, Run::Task) && self.uses_all_keys()
     }
 
     /// Returns true if the command publishes or subscribes, and so needs channel permissions.

@@ -198,6 +198,7 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
                     _ if *is_deletion => emit(b'g', "del", key),
                     b'h' if sets_expiry => emit(class, "hexpire", key),
                     _ if sets_expiry => emit(b'g', "expire", key),
+                    _ if *detail == Some(Detail::RemovedExpiry) => emit(b'g', "persist", key),
                     _ => {}
                 }
             }

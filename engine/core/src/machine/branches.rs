@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gridkv_cluster::{Instant, Token};
+use gridkv_storage::shared::ReadGate;
 use smallvec::SmallVec;
 
 use super::Core;
@@ -62,6 +63,8 @@ struct Branch {
     state: BranchState,
     access: Access,
     is_exclusive: bool,
+    /// True once a flush has hidden all keys of the core from other threads.
+    hides_all: bool,
     tokens: SmallVec<[Token; 8]>,
     /// The undeclared keys that an exclusive transaction has yet to lock.
     unlocked: SmallVec<[Token; 8]>,
@@ -93,6 +96,7 @@ impl Branch {
             state,
             access: execution.access,
             is_exclusive: execution.is_exclusive,
+            hides_all: false,
             tokens: SmallVec::new(),
             unlocked: SmallVec::new(),
             task: None,
@@ -469,6 +473,10 @@ impl Core {
             if let Some(Query { token, frozen_through: Some(last), .. }) = query {
                 self.locks.freeze(*token, *last);
             }
+            if branch.access == Access::Any && !std::mem::replace(&mut branch.hides_all, true) {
+                self.locks.freeze_all();
+                self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::lock_all));
+            }
             if execution.stops_time && execution.has_run() {
                 self.locks.freeze(Token::MIN, Token::MAX);
                 self.shards.stop_time();
@@ -623,6 +631,9 @@ impl Core {
             .tokens
             .iter()
             .for_each(|it| unlock_key(&mut self.locks, &mut self.shards, *it, branch.access));
+        if branch.hides_all {
+            self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::unlock_all));
+        }
         if branch.is_exclusive && self.locks.unlock_core() {
             self.shards.resume_time();
             self.disk_queue.key_queues().into_iter().for_each(|queue| self.run_queue(queue));

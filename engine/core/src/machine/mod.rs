@@ -130,6 +130,8 @@ pub struct Core {
     /// See [`Core::hold_results`].
     holds_results: bool,
     held_jobs: Vec<Box<dyn Job>>,
+    /// See [`Core::take_disk_progress`].
+    has_disk_progress: bool,
 }
 
 impl Core {
@@ -161,6 +163,7 @@ impl Core {
             outputs: VecDeque::new(),
             holds_results: false,
             held_jobs: Vec::new(),
+            has_disk_progress: false,
         }
     }
 
@@ -195,7 +198,10 @@ impl Core {
                 continue;
             }
             match self.disk_queue.on_ready(wait, result.map_err(Error::from)) {
-                Some(queue) => self.run_queue(queue),
+                Some(queue) => {
+                    self.has_disk_progress |= !wait.is_pause();
+                    self.run_queue(queue);
+                }
                 None => self.shards.release(wait),
             }
         }
@@ -213,6 +219,11 @@ impl Core {
             && self.replication.is_none();
         assert!(!is_idle || self.request_memory.bytes() == 0, "an idle core holds no requests");
         self.release_resolved(now) || has_run
+    }
+
+    /// Returns true if a request has received what it was waiting for from a disk since the last call.
+    pub const fn take_disk_progress(&mut self) -> bool {
+        std::mem::replace(&mut self.has_disk_progress, false)
     }
 
     /// Blocks until all writes are durable and releases their replies. Nothing is written

@@ -1,11 +1,14 @@
 //! Tests of transactions over two logs. Core 0 owns the key `b`, and core 1 owns `a`.
 
+use std::collections::BTreeSet;
 use std::io;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_storage::Durability;
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 
+use super::Core;
 use super::core_forwarding::Mail;
 use super::tests::{NOW, Pair, core_with, parse, token_key};
 use crate::exec::transaction::Transaction;
@@ -47,7 +50,10 @@ fn try_recover(disks: &[SimulatedDisk; 2], mut tick_count: usize) -> io::Result<
             return Err(io::ErrorKind::Interrupted.into());
         }
     }
-    (0..2).for_each(|id| store(&mut pair, id).delete_lanes(&all[id]));
+    for (id, own) in all.iter().enumerate() {
+        store(&mut pair, id).resume_flushes()?;
+        store(&mut pair, id).delete_lanes(own);
+    }
     Ok(pair)
 }
 
@@ -56,6 +62,9 @@ pub(super) fn after_crash(disks: &[SimulatedDisk; 2], lines: &[&str]) -> Vec<Str
     let mut pair = (0..).find_map(|tick_count| try_recover(disks, tick_count).ok()).unwrap();
     pair.send_all(lines);
     pair.run_until_idle();
+    while [0, 1].iter().any(|id| store(&mut pair, *id).shard.is_reclaiming()) {
+        (0..2).for_each(|id| _ = pair.run_iteration(id));
+    }
     assert!([0, 1].iter().all(|id| store(&mut pair, *id).shard.stats().hidden_count == 0));
     pair.replies
 }
@@ -160,12 +169,46 @@ fn interrupted_flush_rolls_nothing_back() {
         let mut pair = pair_on(&disks);
         pair.exec(&["INCR a", "INCR b"]);
         pair.run_until_idle();
-        pair.cores[0].flush_all(Box::new(drop));
+        pair.cores[0].flush(None, Box::new(drop));
         (0..count).for_each(|it| _ = pair.run_iteration(it % 2));
         sync(&mut pair, 1);
         let is_flushed = store(&mut pair, 0).shard.stats().key_count == 0;
         assert!(is_flushed || after_crash(&disks, &["GET b"]) == ["$1 1"], "{count}");
     }
+}
+
+#[test]
+fn interrupted_flushdb_removes_all_or_nothing() {
+    let mut outcomes = BTreeSet::new();
+    for (count, synced) in (0..24).flat_map(|count| [(count, 0), (count, 1)]) {
+        let disks = disks();
+        let mut pair = pair_on(&disks);
+        pair.send_all(&["SET a old", "SET b old"]);
+        pair.run_until_idle();
+        pair.cores[0].flush(Some(Database::ZERO), Box::new(drop));
+        exchange(&mut pair);
+        (0..count).for_each(|it| _ = pair.run_iteration(it % 2));
+        sync(&mut pair, synced);
+        outcomes.insert(after_crash(&disks, &["GET a", "GET b"]).join(" "));
+    }
+    assert_eq!(Vec::from_iter(outcomes), ["$-1 $-1", "$3 old $3 old"]);
+}
+
+#[test]
+fn flushdb_outlasts_a_crash_before_its_sweep() {
+    let disks = disks();
+    let mut pair = pair_on(&disks);
+    pair.send_all(&["SET a old", "SET b old"]);
+    pair.run_until_idle();
+    pair.cores.iter_mut().for_each(Core::stop_sweep);
+    pair.cores[0].flush(Some(Database::ZERO), Box::new(drop));
+    exchange(&mut pair);
+    pair.send_all(&["GET a", "APPEND b new"]);
+    assert_eq!(pair.replies[2], "", "a crash could still undo the flush");
+    pair.run_until_idle();
+    assert_eq!(pair.replies[2..], ["$-1", ":3"]);
+    assert!(store(&mut pair, 1).shard.is_reclaiming());
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$-1", "$3 new"]);
 }
 
 #[test]
@@ -191,7 +234,7 @@ fn failed_log_makes_its_partner_read_only() {
 fn flush_lets_no_incomplete_transaction_stand() {
     let disks = disks();
     let mut pair = torn_rename(&disks, Durability::None, 0);
-    pair.cores[0].flush_all(Box::new(drop));
+    pair.cores[0].flush(None, Box::new(drop));
     for id in (0..20).map(|it| it % 2) {
         pair.deliver_mail(id);
         pair.run_iteration(0);

@@ -1,5 +1,5 @@
 //! Reclaims the pages of deleted, replaced, expired and evicted collections in the background,
-//! and those that a long removal has detached.
+//! those that a long removal has detached, and the values of flushed databases.
 //!
 //! ```text
 //!   Discover (after a restart) --+                   +--> in use, or gone
@@ -20,7 +20,7 @@ use super::Core;
 use crate::error::{Error, Result};
 use crate::exec::job::{Access, Job};
 use crate::root::Id;
-use crate::shard::Shards;
+use crate::shard::{Shard, Shards};
 use crate::types::btree::orphans::{
     Cursor, Deletion, delete_orphans, discover_owners, try_resolve,
 };
@@ -36,6 +36,8 @@ enum Step {
     /// A check after the leader has had time to act.
     Recheck(Id),
     Delete(Id, Cursor),
+    /// Reclaims flushed values of the shard that owns this token.
+    Reclaim(Token),
 }
 
 /// What follows a step.
@@ -74,7 +76,8 @@ impl Sweep {
 
     #[inline]
     pub(super) fn next_deadline(&self, shards: &Shards) -> Option<Instant> {
-        let has_steps = !self.ready.is_empty() || shards.iter().any(|it| it.owners.has_suspects());
+        let has_work = |shard: &Shard| shard.owners.has_suspects() || shard.has_new_reclamation();
+        let has_steps = !self.ready.is_empty() || shards.iter().any(has_work);
         let is_due = (has_steps && self.running_count < STEP_COUNT_MAX)
             || (self.running_count > 0 && !self.results.lock().is_empty());
         let deadline = if is_due { Instant::ZERO } else { self.delayed.front()?.0 };
@@ -108,6 +111,11 @@ impl Core {
             }
         }
         ready.extend(delayed.drain(..delayed.partition_point(|it| it.0 <= now)).map(|it| it.1));
+        for shard in self.shards.iter_mut() {
+            if shard.take_reclamation() {
+                ready.push_back(Step::Reclaim(shard.range().first()));
+            }
+        }
         let suspect = |shards: &Shards| shards.iter().find_map(|it| it.owners.pop_suspect());
         while self.sweep.running_count < STEP_COUNT_MAX
             && let Some(step) =
@@ -163,6 +171,11 @@ impl SweepJob {
                     Deletion::Unnecessary => Next::Later(Step::Check(id)),
                 }
             }
+            Step::Reclaim(token) => {
+                let store = shards.store(token);
+                store.reclaim_flushed()?;
+                if store.shard.is_reclaiming() { Next::Now(self.step) } else { Next::Nothing }
+            }
         })
     }
 }
@@ -177,7 +190,10 @@ impl Job for SweepJob {
     }
 
     fn name(&self) -> &'static str {
-        "the sweep of a deleted collection"
+        match self.step {
+            Step::Reclaim(_) => "the sweep of a flushed database",
+            _ => "the sweep of a deleted collection",
+        }
     }
 
     fn token(&self) -> Option<Token> {

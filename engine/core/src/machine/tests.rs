@@ -252,7 +252,7 @@ fn flush_waits_for_a_transaction_in_flight() {
     pair.exec(&["INCR a", "INCR b"]);
     let is_flushed = Rc::new(Cell::new(false));
     let flag = Rc::clone(&is_flushed);
-    pair.cores[0].flush_all(Box::new(move |result| flag.set(result.is_ok())));
+    pair.cores[0].flush(None, Box::new(move |result| flag.set(result.is_ok())));
     pair.run_until_idle();
     pair.exec(&["GET a", "GET b"]);
     pair.run_until_idle();

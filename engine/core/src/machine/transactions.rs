@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::model::token::database::Database;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -287,30 +288,18 @@ impl Core {
         self.register(execution, vec![member]);
     }
 
-    /// Removes all keys of a standalone node. The reply is empty.
-    pub fn flush_all(&mut self, callback: ReplyCallback) {
-        let execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
-        self.start_flush(execution, callback);
-    }
-
-    /// Like [`Core::flush_all`], but skips the shards that may have keys of numbered databases.
-    pub fn flush_unshared(&mut self, callback: ReplyCallback) {
-        let mut execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
-        execution.participants.iter_mut().for_each(|it| it.commit.spares_databases = true);
-        self.start_flush(execution, callback);
+    /// Removes all keys of `database` from a standalone node, or those of all databases. Takes constant
+    /// time for each shard. The reply is empty.
+    pub fn flush(&mut self, database: Option<Database>, callback: ReplyCallback) {
+        let execution = Execution::flush(self.next_transaction_id(), database, &self.shards);
+        let member = self.member(Transaction::default(), ReplyTarget::Callback(callback));
+        self.register(execution, vec![member]);
+        self.advance_transactions();
     }
 
     fn next_transaction_id(&mut self) -> TransactionId {
         self.transactions.started_count += 1;
         TransactionId { origin: self.id, number: self.transactions.started_count }
-    }
-
-    fn start_flush(&mut self, execution: Box<Execution>, callback: ReplyCallback) {
-        self.register(
-            execution,
-            vec![self.member(Transaction::default(), ReplyTarget::Callback(callback))],
-        );
-        self.advance_transactions();
     }
 
     /// Registers a transaction and sends it to its first core.

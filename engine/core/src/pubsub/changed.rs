@@ -71,6 +71,8 @@ pub(crate) enum Detail {
     NewConsumer,
     /// It has not applied the expiry among its options.
     KeptExpiry,
+    /// It has removed an expiry that the key had.
+    RemovedExpiry,
 }
 
 /// The pending invalidations of a core, shared by its shards and its router.

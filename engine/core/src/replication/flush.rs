@@ -1,8 +1,10 @@
 //! Removes the keys of this core's shards after a cluster-wide flush. The core serves no keys until
-//! this completes.
+//! this completes. The values of a single database are only hidden then, and are reclaimed later.
 
 use std::time::Duration;
 
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::topology::Flushes;
 use gridkv_cluster::{Instant, Now, Version};
 
 use super::Replication;
@@ -15,9 +17,12 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct FlushProgress {
-    /// All records up to this version must be removed.
-    target: Version,
-    /// All records up to this version have been removed.
+    /// The flushes to apply, and the horizon of garbage collection in their topology.
+    target: Flushes,
+    horizon: Version,
+    /// The version of the last of those flushes.
+    latest: Version,
+    /// The flushes up to this version have been applied.
     completed: Version,
     /// The ticket with which the flush waits for space in a write-ahead log.
     wait: Option<Wait>,
@@ -27,7 +32,7 @@ pub(super) struct FlushProgress {
 
 impl FlushProgress {
     pub(super) fn is_done(&self) -> bool {
-        self.completed >= self.target
+        self.completed >= self.latest
     }
 
     pub(super) const fn next_deadline(&self) -> Option<Instant> {
@@ -40,9 +45,14 @@ impl FlushProgress {
 }
 
 impl Replication {
-    /// Removes all records up to `version`. A flush that is waiting for the log adopts the target.
-    pub(super) fn start_flush(&mut self, now: Now, shards: &mut Shards, version: Version) {
-        self.flush.target = self.flush.target.max(version);
+    /// Applies the flushes of the current topology. A flush that is waiting for the log adopts them.
+    pub(super) fn start_flush(&mut self, now: Now, shards: &mut Shards) {
+        let Some(ClusterState { topology, .. }) = &self.state else { return };
+        if topology.flushes.latest() >= self.flush.latest {
+            self.flush.target = topology.flushes.clone();
+            self.flush.horizon = topology.gc.horizon();
+            self.flush.latest = topology.flushes.latest();
+        }
         if self.flush.wait.is_none() {
             self.flush_shards(now, shards);
         }
@@ -67,14 +77,19 @@ impl Replication {
 
     fn flush_shards(&mut self, now: Now, shards: &mut Shards) {
         self.flush.retry_at = None;
-        let target = self.flush.target;
-        let cleared = shards.stores().try_for_each(|store| store.clear_through(target));
+        let FlushProgress { target, horizon, .. } = &self.flush;
+        let cleared = shards.stores().try_for_each(|store| {
+            store.clear_through(target.all())?;
+            let flush =
+                |(database, cutoff)| store.flush_database_through(database, cutoff, *horizon);
+            target.databases().iter().try_for_each(flush)
+        });
         match cleared {
             Ok(()) => {
                 // There is no need to wait for durability. After a crash, the flush is either
                 // replayed from the log or repeated.
                 shards.take_holds();
-                self.flush.completed = target;
+                self.flush.completed = self.flush.latest;
             }
             // Clearing stops at the first shard that has to wait, so there is only one ticket.
             Err(Error::Busy) => self.flush.wait = shards.take_waits().pop(),

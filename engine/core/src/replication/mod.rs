@@ -428,7 +428,7 @@ impl Replication {
     /// it requires.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
-        let (cutoff, is_collecting) = (state.topology.flush_cutoff(), state.is_collecting);
+        let is_collecting = state.is_collecting;
         self.start_tombstone_gc(now, shards, &state.topology.gc);
         for shard in shards.iter_mut() {
             shard.has_content_versions = state.topology.version >= VERSION_WATCHES;
@@ -442,7 +442,7 @@ impl Replication {
         self.started_at.get_or_insert(now.at);
         self.stop_direct_reads(shards);
         self.refresh_view(now);
-        self.start_flush(now, shards, cutoff);
+        self.start_flush(now, shards);
         self.start_slot_cleanup(shards);
         if is_collecting {
             self.anti_entropy.join_round(now.at);

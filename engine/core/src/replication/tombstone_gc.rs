@@ -2,7 +2,8 @@
 //! still arrive. See [`gridkv_cluster::topology::gc`].
 //!
 //! A watch of an absent key compares tombstones. While one is open, its core does not raise the floor that
-//! it reports, so that every later tombstone is kept.
+//! it reports, so that every later tombstone is kept. Nor does it report a floor above a flush that it has
+//! yet to reclaim, because the tombstones of that flush have not all been written.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -124,6 +125,8 @@ impl Replication {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();
             let floor = self.tombstone_gc.watches.limit(now.at, floor);
+            let cutoffs = shards.iter().filter_map(|shard| shard.replica.unreclaimed_cutoff());
+            let floor = cutoffs.map(|it| Timestamp(it.0 - 1)).fold(floor, Timestamp::min);
             self.tombstone_gc.pending_report = Some((GcReport { round, floor, latest }, positions));
         }
     }

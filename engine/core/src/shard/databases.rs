@@ -19,15 +19,9 @@ const PAGE_OVERHEAD_BYTES: u64 = (size_of::<PageKey>() + size_of::<u32>()) as u6
 pub type DatabaseCounts = [Stats; Database::COUNT];
 
 impl Shard {
-    /// Returns true if a database other than 0 may have keys here.
-    pub fn has_databases(&self) -> bool {
-        self.replica.databases().are_used(self.range)
-    }
-
     /// Returns the counts in constant time, or `None` until [`Store::count_databases`] has done so.
     pub fn database_counts(&self) -> Option<DatabaseCounts> {
-        let mut counts =
-            self.replica.databases().divide(self.range, &self.replica.store().stats())?;
+        let mut counts = self.replica.count_by_database(self.range)?;
         // The overhead of pages, and those of deleted collections, belong to no database.
         let overhead_bytes = counts[0].hidden_count * PAGE_OVERHEAD_BYTES;
         let unowned_bytes = overhead_bytes.saturating_add(self.owners.orphan_bytes());
@@ -44,10 +38,18 @@ impl Shard {
 }
 
 impl Store {
-    /// Scans some of the keys that the numbered databases had when the store was opened. Returns the
-    /// counts once there are no more. Fails like [`Store::scan`].
+    /// Scans some of the keys that the numbered databases had when the store was opened, after reclaiming
+    /// any flushed ones. Returns the counts once they are known. Fails like [`Store::scan`].
     pub fn count_databases(&mut self) -> Result<Option<DatabaseCounts>> {
         self.hold_for_scan();
+        if self.shard.is_reclaiming() {
+            let counts = self.shard.database_counts();
+            return if counts.is_some() {
+                Ok(counts)
+            } else {
+                self.reclaim_flushed().map(|()| None)
+            };
+        }
         match self.shard.replica.count_databases(self.shard.range, self.shard.now) {
             Step::Done(()) => Ok(self.shard.database_counts()),
             Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),

@@ -160,6 +160,7 @@ impl Shard {
         self.has_log
             || self.has_change_log
             || self.owners.has_suspects()
+            || self.is_reclaiming()
             || self.changed_keys.directory().is_observed()
     }
 

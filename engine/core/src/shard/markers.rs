@@ -21,7 +21,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, Mutation, Timestamp, Token, ValueType, WallTime};
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, ValueType, WallTime};
 use gridkv_storage::backend::{Marker, RecoveryPoint, Revocable, ShardMarkers};
 use gridkv_storage::{Durability, LogPosition};
 
@@ -96,22 +96,26 @@ impl Markers {
     }
 }
 
+/// Returns the write of a marker to the lane with this key, or the deletion of that lane.
+pub(super) fn lane_write(token_key: &TokenKey, key: Vec<u8>, marker: Option<&Marker>) -> KeyWrite {
+    KeyWrite {
+        token: token_key.token(&key),
+        key,
+        value: marker.map(Marker::encode),
+        value_type: if marker.is_some() { ValueType::Collection } else { ValueType::String },
+        // Stores search only the hidden records without an expiry for the owners of collections.
+        expires_at: marker.map(|_| WallTime::MAX),
+        role: Role::Consumer,
+    }
+}
+
 impl Shard {
     pub(crate) fn sequencer(&self) -> &Sequencer {
         &self.markers.sequencer
     }
 
     fn lane_write(&self, lane: u32, marker: Option<&Marker>) -> KeyWrite {
-        let key = Marker::key(self.range, lane);
-        KeyWrite {
-            token: self.token_key.token(&key),
-            key,
-            value: marker.map(Marker::encode),
-            value_type: if marker.is_some() { ValueType::Collection } else { ValueType::String },
-            // Stores search only the hidden records without an expiry for the owners of collections.
-            expires_at: marker.map(|_| WallTime::MAX),
-            role: Role::Consumer,
-        }
+        lane_write(&self.token_key, Marker::key(self.range, lane), marker)
     }
 
     /// Returns the write of the marker for a transaction over `shards`. Without a decision, it only
@@ -210,7 +214,7 @@ impl Store {
         Ok(())
     }
 
-    fn write_lane(&mut self, write: KeyWrite) -> Result<()> {
+    pub(super) fn write_lane(&mut self, write: KeyWrite) -> Result<()> {
         // Some stores must read from disk to know whether a key exists.
         self.contains(self.shard.key(&write.key))?;
         let writes = [write];
@@ -330,7 +334,7 @@ impl Store {
 }
 
 /// Executes the disk operations of a store that is not served yet, and returns the time.
-type RunDisk<'a> = &'a mut dyn FnMut() -> io::Result<Instant>;
+pub(super) type RunDisk<'a> = &'a mut dyn FnMut() -> io::Result<Instant>;
 
 /// The steps of recovery. All shards of a node must complete each before any starts the next. They
 /// block, and precede all requests.

@@ -12,6 +12,7 @@ mod databases;
 mod disk_watch;
 mod durability;
 pub(crate) mod eviction;
+mod flush;
 pub mod indexes;
 mod key;
 mod markers;
@@ -45,6 +46,7 @@ pub(crate) use self::databases::CURSOR_OMITTED_BITS;
 pub use self::databases::DatabaseCounts;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
+pub(crate) use self::flush::flush_write;
 use self::indexes::Indexes;
 use self::indexes::absences::Absences;
 use self::indexes::large_keys::LargeKeys;
@@ -97,7 +99,8 @@ pub struct Shard {
     pauses: durability::Pauses,
     head_bytes: Vec<u8>,
     markers: markers::Markers,
-    /// The cut of the cluster's latest flush.
+    flush: flush::FlushState,
+    /// The cut of the cluster's latest `FLUSHALL`.
     pub(crate) flushed_at: Timestamp,
     /// False while the cluster may have members that cannot read a root with a content version.
     pub(crate) has_content_versions: bool,
@@ -195,6 +198,7 @@ impl Shard {
             owners: Rc::default(),
             large_keys: Rc::default(),
             absences: Rc::default(),
+            flush: flush::FlushState::default(),
             flushed_at: Timestamp::ZERO,
             has_content_versions: true,
             pauses: durability::Pauses::default(),

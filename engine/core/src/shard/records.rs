@@ -187,7 +187,7 @@ impl Store {
     }
 
     /// Visits keys in byte order: see [`gridkv_storage::Keyspace::scan_range`]. Returns `None` if
-    /// the shard does not keep that order.
+    /// the shard does not keep that order. Waits until any flushed values have been reclaimed.
     pub fn scan_range(
         &mut self,
         range: &KeyRange,
@@ -195,6 +195,10 @@ impl Store {
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<Option<Vec<u8>>>> {
+        if self.shard.is_reclaiming() {
+            self.reclaim_flushed()?;
+            return Err(self.pause());
+        }
         self.hold_for_scan();
         match self.shard.replica.store_mut().scan_range(range, order, budget, self.shard.now, visit)
         {
@@ -218,6 +222,7 @@ impl Store {
         let version = self.shard.clock.tick(self.shard.now);
         self.shard.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.shard.owners.on_cleared(..);
+        self.shard.update_flush_gate();
         self.on_markers_cleared();
         self.on_write();
         Ok(())

@@ -166,7 +166,7 @@ impl Shard {
         self.replica.waiting_bytes()
     }
 
-    fn refresh_appended(&mut self) {
+    pub(super) fn refresh_appended(&mut self) {
         if self.has_log {
             self.appended = self.replica.store().appended();
         }
@@ -203,6 +203,7 @@ impl Store {
             return Ok(());
         }
         self.shard.replica.clear_through(version).map_err(|error| self.on_store_error(error))?;
+        self.shard.update_flush_gate();
         self.on_write();
         Ok(())
     }

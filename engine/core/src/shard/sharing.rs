@@ -44,7 +44,9 @@ impl Shard {
         let reader =
             SharedReader::new(&gate, self.replica.store_mut().share_reads(Rc::clone(&gate))?);
         let sharing = Sharing { gate, reader, taken_count: 0, reset_count: 0, miss_count: 0 };
-        Some(self.sharing.insert(Box::new(sharing)).reader.clone())
+        let reader = self.sharing.insert(Box::new(sharing)).reader.clone();
+        self.update_flush_gate();
+        Some(reader)
     }
 
     #[inline]

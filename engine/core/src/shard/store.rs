@@ -153,12 +153,9 @@ impl Store {
 
     /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
     pub(crate) fn hold_for_key(&mut self, key: Key<'_>) {
-        if self.shard.durability == Durability::Commit
-            && self.shard.durable < self.shard.appended
-            && let Some(position) =
-                self.shard.replica.store().pending_position(key.token, key.bytes)
-        {
-            self.hold_until(position);
+        if self.shard.durability == Durability::Commit && self.shard.durable < self.shard.appended {
+            let position = self.shard.replica.store().pending_position(key.token, key.bytes);
+            self.hold_until(position.unwrap_or_default().max(self.shard.flush.position));
         }
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Mutation, Token};
 use gridkv_storage::backend::Reservation;
@@ -36,8 +37,8 @@ pub(crate) struct Commit {
     pub(super) writes: Vec<KeyWrite>,
     /// True if the commit removes all keys.
     pub(super) is_flush: bool,
-    /// True if a flush skips the shards that have numbered databases.
-    pub(crate) spares_databases: bool,
+    /// The database that the commit flushes. The writes then record that flush.
+    pub(super) flushed_database: Option<Database>,
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
     /// True once this core has voted for the commit.
@@ -60,7 +61,8 @@ pub(crate) struct Commit {
 impl Commit {
     /// Returns true if the commit only releases locks.
     pub(crate) fn is_empty(&self) -> bool {
-        self.writes.is_empty() && !self.is_flush && self.marked.is_empty()
+        let is_flush = self.is_flush || self.flushed_database.is_some();
+        self.writes.is_empty() && !is_flush && self.marked.is_empty()
     }
 
     /// Returns true if the client's core waits for a report from this core.
@@ -115,11 +117,9 @@ impl Commit {
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
             for store in shards.stores().skip(self.done_count) {
-                if !self.spares_databases || !store.shard.has_databases() {
-                    store.clear()?;
-                    // A crash between the syncs of two shards keeps half of the flush.
-                    store.shard.request_sync();
-                }
+                store.clear()?;
+                // A crash between the syncs of two shards keeps half of the flush.
+                store.shard.request_sync();
                 self.done_count += 1;
             }
             return Ok(());
@@ -139,6 +139,9 @@ impl Commit {
         while let Some((index, batch)) = self.batches.last_mut() {
             batch.step(shards.by_index(*index), &mut self.writes)?;
             self.batches.pop();
+        }
+        if let Some(database) = self.flushed_database {
+            shards.stores().for_each(|store| store.flush_database(database));
         }
         // Without a log, a crash cannot expose a partial commit, so a large one is spread over
         // several event loop iterations.
@@ -291,7 +294,10 @@ impl Commit {
             let index = view.store().shard.index();
             let is_marked = self.marked.contains(&index);
             let (marker, writes) = mutations.split_at(usize::from(is_marked));
-            let batch = SteppedBatch::begin(view, &self.writes, writes);
+            // No other write may come between the record of a flush and its effect.
+            let may_pause = self.flushed_database.is_none();
+            let batch =
+                may_pause.then(|| SteppedBatch::begin(view, &self.writes, writes)).flatten();
             let mutations = if batch.is_some() { marker } else { mutations };
             batches.extend(batch.map(|it| (index, it)));
             match self.decision.as_ref().filter(|_| is_marked) {

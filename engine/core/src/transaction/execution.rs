@@ -18,8 +18,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Token, WallTime};
+use gridkv_cluster::{ShardRange, Token, WallTime};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
@@ -40,8 +41,8 @@ use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
 use crate::shard::view::task_reads::{
     Found, LOADING_BYTES_MAX, Query, Read, Usage, copy_bytes, sort_reads,
 };
-use crate::shard::view::write_set::SMALL_TRANSACTION_BYTES;
-use crate::shard::{Shard, Shards, View};
+use crate::shard::view::write_set::{KeyWrite, SMALL_TRANSACTION_BYTES};
+use crate::shard::{Shard, Shards, View, flush_write};
 
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
@@ -135,6 +136,8 @@ pub(crate) struct Execution {
     pub(crate) job: Option<Box<dyn Job>>,
     /// [`Access::Any`] for a flush.
     pub(crate) access: Access,
+    /// The records of the flush of one database, until it runs.
+    flush_writes: Vec<KeyWrite>,
     /// True if no other transaction may hold locks on its cores.
     pub(crate) is_exclusive: bool,
     /// Sorted by core.
@@ -181,6 +184,7 @@ impl Execution {
             access: if is_read { Access::Read } else { Access::Write },
             transactions,
             job: None,
+            flush_writes: Vec::new(),
             is_exclusive: false,
             participants: SmallVec::new(),
             reachable: CoreIds::new(),
@@ -225,15 +229,31 @@ impl Execution {
         self.plan(shards);
     }
 
-    /// Creates a transaction that removes all keys. It is exclusive, so every other transaction is
-    /// ordered either before it on all cores or after it on all cores.
-    pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
+    /// Creates a transaction that removes all keys of `database`, or of all databases. It is exclusive, and
+    /// keeps other requests waiting, so each is ordered either before it on all cores or after it.
+    pub(crate) fn flush(
+        id: TransactionId,
+        database: Option<Database>,
+        shards: &Shards,
+    ) -> Box<Self> {
         let mut flush = Self::new(id, [Arc::default()].into(), shards);
-        (flush.access, flush.is_exclusive) = (Access::Any, true);
-        shards
-            .layout()
-            .cores_with_shards()
-            .for_each(|it| flush.participant(it).commit.is_flush = true);
+        flush.access = Access::Any;
+        flush.is_exclusive = true;
+        let layout = shards.layout();
+        for core in layout.cores_with_shards() {
+            flush.participant(core).commit.is_flush = database.is_none();
+        }
+        let Some(database) = database else { return flush };
+        let mut writes = Vec::new();
+        for index in 0..layout.shard_count {
+            let range = ShardRange::new(index, layout.shard_count);
+            if let Some(write) = flush_write(range, shards.token_key(), database) {
+                flush.visit(write.token, shards).commit.flushed_database = Some(database);
+                writes.push(write);
+            }
+        }
+        // They become writes only on a core that knows whether the shards have logs.
+        flush.flush_writes = writes;
         flush
     }
 
@@ -452,6 +472,10 @@ impl Execution {
         shards: &mut Shards,
     ) -> Result<Next, Failure> {
         if self.access == Access::Any {
+            let writes = std::mem::take(&mut self.flush_writes);
+            if shards.have_logs() {
+                self.distribute(writes, shards);
+            }
             return Ok(Next::Commit);
         }
         let token = shards.first_token().expect("a transaction runs on a core with a shard");
@@ -564,7 +588,12 @@ impl Execution {
         shards: &Shards,
     ) -> Result<(), Failure> {
         self.replies = result?;
+        self.distribute(writes, shards);
+        Ok(())
+    }
 
+    /// Adds the writes to the commits of their cores.
+    fn distribute(&mut self, writes: Vec<KeyWrite>, shards: &Shards) {
         // A shard that was only read is marked too, or a crash could keep a write without its cause.
         let is_marked = shards.have_logs() && !writes.is_empty() && self.used_shards.len() > 1;
         for shard in self.used_shards.clone().into_iter().filter(|_| is_marked) {
@@ -574,7 +603,6 @@ impl Execution {
         for write in writes {
             self.participant(shards.core_of(write.token)).commit.writes.push(write);
         }
-        Ok(())
     }
 
     /// Returns true if no shard may be written before all have agreed.

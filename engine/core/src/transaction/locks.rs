@@ -3,7 +3,8 @@
 //! Work that needs a locked key waits in that key's queue, as it would for the disk. Work that may
 //! access any key (an exclusive transaction, or an application closure) has no such queue. It waits in
 //! the *admission queue* until no key is locked or waited for, and later transactions queue behind it.
-//! A transaction that lists keys also *freezes* their range, which locks it against all writes.
+//! A transaction that lists keys also *freezes* their range, which locks it against all writes. A flush
+//! freezes all keys, against reads too.
 //!
 //! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
 //! record had been removed afterwards, or starts over if it must read the value again.
@@ -45,6 +46,7 @@ pub(crate) struct Locks {
     /// True if the transaction that has been admitted uses all keys.
     is_core_locked: bool,
     frozen: Option<RangeInclusive<Token>>,
+    are_reads_frozen: bool,
     admission_queue: VecDeque<Waiter>,
 }
 
@@ -68,7 +70,7 @@ impl Locks {
         let is_frozen = || self.frozen.as_ref().is_some_and(|it| it.contains(&token));
         self.admitted_count > 0
             && (self.keys.get(&token).is_some_and(conflicts)
-                || (access != Access::Read && is_frozen()))
+                || ((access != Access::Read || self.are_reads_frozen) && is_frozen()))
     }
 
     /// Returns true if only one transaction has been admitted.
@@ -82,6 +84,12 @@ impl Locks {
         self.frozen = Some(first.min(*old.start())..=last.max(*old.end()));
     }
 
+    /// Locks all tokens against reads and writes, until the exclusive transaction leaves.
+    pub(crate) fn freeze_all(&mut self) {
+        self.freeze(Token::MIN, Token::MAX);
+        self.are_reads_frozen = true;
+    }
+
     /// Admits a transaction that is running elsewhere, ahead of the queue. It waits for no lock, and
     /// an exclusive transaction cannot start before it has ended.
     pub(crate) const fn admit_running(&mut self) {
@@ -91,6 +99,7 @@ impl Locks {
     /// Ends the exclusive transaction. Returns true if it has frozen any keys.
     pub(crate) fn unlock_core(&mut self) -> bool {
         self.is_core_locked = false;
+        self.are_reads_frozen = false;
         self.frozen.take().is_some()
     }
 

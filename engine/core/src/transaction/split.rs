@@ -2,8 +2,8 @@
 //!
 //! On a node and in one slot, the commands on keys form one part. Otherwise the commands of each slot form
 //! one, and `MGET`, `MSET`, `DEL` and the like are first cut into one *piece* per key. Every other command,
-//! such as `SELECT` or `INFO`, is a part of its own that follows the commit. Only `FLUSHALL`, `FLUSHDB`
-//! and the listings of a sharded cluster divide the transaction into *stages*.
+//! such as `SELECT` or `INFO`, is a part of its own that follows the commit. Only in a cluster do the
+//! flushes and listings that span slots divide the transaction into *stages*.
 //!
 //! Parts run concurrently, in as few rounds as the [write order](crate::machine::write_order) allows:
 //!

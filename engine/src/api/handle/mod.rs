@@ -11,6 +11,7 @@ mod work;
 
 use std::sync::{Arc, OnceLock};
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::error::Error;
@@ -214,7 +215,13 @@ impl Handle {
         if let Some(cluster) = self.cluster() {
             return cluster.clear(self).await;
         }
-        match self.transact(CONTROL_CORE, Core::flush_all).await {
+        self.flush_node(None).await
+    }
+
+    /// Removes the keys of `database` from a standalone node, or all keys.
+    pub(crate) async fn flush_node(&self, database: Option<Database>) -> Result<(), Error> {
+        let flush = move |core: &mut Core, callback| core.flush(database, callback);
+        match self.transact(CONTROL_CORE, flush).await {
             Ok(_) => Ok(()),
             Err(Failure::Store(error)) => Err(error),
             Err(other) => unreachable!("a flush fails only with a storage error: {other}"),

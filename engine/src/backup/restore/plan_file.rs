@@ -4,6 +4,7 @@
 //! format = 1
 //! cut = "019a1b2c3d4effff"
 //! cleared = ["019a1b2c3d000001", 2]   the latest FLUSHALL recorded in any snapshot
+//! flushed = [[1, "019a1b2c3d0000a4"]] the same for the FLUSHDB of each database
 //! topology = "..."                    the cluster's initial topology, in base64
 //! [[sources]]
 //! member = "a"
@@ -23,10 +24,11 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use gridkv_cluster::model::cutoffs::Cutoffs;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Member, Topology};
 use gridkv_cluster::{NodeId, ShardRange, Slot, Timestamp, Version};
-use gridkv_storage::directory::{from_sealed_toml, to_sealed_toml};
+use gridkv_storage::directory::{cutoffs, from_sealed_toml, to_sealed_toml};
 use gridkv_storage::file::RestoreWindow;
 use serde::{Deserialize, Serialize};
 
@@ -71,18 +73,21 @@ struct PlanFile {
     cut: String,
     /// The timestamp and the node of a version.
     cleared: (String, u16),
+    #[serde(default, with = "cutoffs", skip_serializing_if = "Cutoffs::is_empty")]
+    flushed: Cutoffs,
     topology: String,
     sources: Vec<PlannedSource>,
 }
 
 impl Plan {
     pub(super) fn to_text(&self) -> String {
-        let RestoreWindow { cleared, cut } = self.window;
+        let RestoreWindow { cleared, flushed, cut } = self.window;
         let hex = |timestamp: Timestamp| format!("{:016x}", timestamp.0);
         to_sealed_toml(&PlanFile {
             format: FORMAT_VERSION,
             cut: hex(cut),
             cleared: (hex(cleared.timestamp), cleared.node.0),
+            flushed,
             topology: STANDARD.encode(self.topology.encode()),
             sources: self.sources.clone(),
         })
@@ -101,7 +106,7 @@ impl Plan {
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let PlanFile { cut, cleared, topology, sources, .. } =
+        let PlanFile { cut, cleared, flushed, topology, sources, .. } =
             from_sealed_toml(bytes, FORMAT_VERSION)?;
         let timestamp = |text: &str| {
             u64::from_str_radix(text, 16).map(Timestamp).map_err(|_| "invalid timestamp")
@@ -113,7 +118,8 @@ impl Plan {
                 && topology.migrating_count() == 0
         });
         let topology = topology.ok_or("its topology was written by another version of gridkv")?;
-        Ok(Self { window: RestoreWindow { cleared, cut: timestamp(&cut)? }, topology, sources })
+        let window = RestoreWindow { cleared, flushed, cut: timestamp(&cut)? };
+        Ok(Self { window, topology, sources })
     }
 
     /// Returns the snapshots that a member reads, each with the slots that it restores from it.

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, or};
 use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
+use gridkv_cluster::topology::Flushes;
+use gridkv_cluster::{Slot, Timestamp, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
@@ -154,7 +155,7 @@ impl Coordinator {
             member: local.name.to_string(),
             members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
             slots: Slot::all().filter(|slot| is_complete && is_replica_of(slot)).collect(),
-            flush_version: state.topology.flush_cutoff(),
+            flushes: state.topology.flushes.clone(),
         }))
     }
 
@@ -179,14 +180,16 @@ impl Coordinator {
         }
         // A flush that happened while the snapshot waited for its cut is also recorded in the
         // pinned files, but a member of a new cluster reads only some of those files.
-        let cleared = if current.flush_version.timestamp <= cut {
-            current.flush_version
+        let cleared = if current.flushes.all().timestamp <= cut {
+            current.flushes.all()
         } else {
-            initial.flush_version
+            initial.flushes.all()
         };
+        let cutoffs = initial.flushes.databases().iter().chain(current.flushes.databases().iter());
+        let flushed = cutoffs.filter(|(_, cutoff)| *cutoff <= cut).collect();
         let Ownership { member, members, quorum, .. } = current;
         let is_cluster_wide = self.cluster_cut.is_some();
-        Ok(Some(ClusterPart { member, members, slots, quorum, is_cluster_wide, cleared }))
+        Ok(Some(ClusterPart { member, members, slots, quorum, is_cluster_wide, cleared, flushed }))
     }
 
     /// Waits, for a bounded time, until the wall clock has passed the cut.
@@ -297,7 +300,7 @@ struct Ownership {
     slots: BTreeSet<Slot>,
     /// See [`ClusterPart::quorum`].
     quorum: Option<usize>,
-    flush_version: Version,
+    flushes: Flushes,
 }
 
 /// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones

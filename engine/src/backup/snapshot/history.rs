@@ -81,6 +81,7 @@ mod tests {
             quorum: Some(2),
             is_cluster_wide,
             cleared: Version::ZERO,
+            flushed: gridkv_cluster::model::cutoffs::Cutoffs::NONE,
         };
         let (cut, part) = (Timestamp::last_of(WallTime::from_millis(cut_ms)), Some(part));
         SnapshotInfo { cut, created_ms: 0, file_count: 0, bytes: 0, part, has_catalog: false }

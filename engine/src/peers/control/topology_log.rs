@@ -43,8 +43,13 @@ pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> V
         let (new_factor, old_factor) = (after.replica_count, before.replica_count);
         changes.push(format!("replication factor changed from {old_factor} to {new_factor}"));
     }
-    if before.flush_cutoff() < after.flush_cutoff() {
+    if before.flushes.all() < after.flushes.all() {
         changes.push("all keys were removed".to_owned());
+    }
+    for (database, cutoff) in after.flushes.databases().iter() {
+        if cutoff > before.flushes.databases().of(database).timestamp {
+            changes.push(format!("all keys of database {} were removed", database.number()));
+        }
     }
     changes
 }
@@ -96,5 +101,7 @@ mod tests {
             ["replication factor changed from 3 to 2"]
         );
         assert_eq!(apply(&Change::Flush { timestamp: 77, node: 1 }), ["all keys were removed"]);
+        let flush = Change::FlushDatabase { timestamp: 80, database: 2 };
+        assert_eq!(apply(&flush), ["all keys of database 2 were removed"]);
     }
 }

@@ -260,6 +260,9 @@ impl<D: Driver> EventLoop<'_, D> {
         let (state, _) = self.driver.parts();
         let now = state.time();
         let has_run = state.core.run_iteration(now) || state.core.has_work();
+        if state.core.take_disk_progress() {
+            state.port().has_progressed.store(true, Ordering::Relaxed);
+        }
         self.driver.drain(now);
         if has_run {
             self.driver.handle(DriverEvent::SpaceFreed);

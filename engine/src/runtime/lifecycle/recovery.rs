@@ -97,6 +97,13 @@ impl Recovery {
             .stores()
             .zip(&own)
             .all(|(it, own)| it.retire_recovered(point, own, run_disk));
+        let is_replicated = core.replication.is_some();
+        for shard in core.shards.stores() {
+            shard.resume_flushes()?;
+            if is_replicated {
+                shard.complete_flushes(run_disk)?;
+            }
+        }
         io.close_private_ring();
         if !self.retired.exchange(&is_retired)?.contains(&false) {
             core.shards.stores().zip(&own).for_each(|(shard, own)| shard.delete_lanes(own));

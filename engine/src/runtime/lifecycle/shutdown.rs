@@ -86,7 +86,7 @@ impl CoreThreads {
     }
 
     /// Asks the cores to stop, and waits for them to send their outstanding replies. The timeout does
-    /// not run while an accepted write makes progress.
+    /// not run while an accepted request makes progress.
     fn drain(&self) {
         let mut deadline = Instant::now() + DRAIN_TIMEOUT;
         // Messages are handled in order, and a core must leave the cluster before it stops.

@@ -6,7 +6,7 @@ use gridkv_core::exec::{Command, Run};
 
 use super::Handler::{self, Session};
 use super::cluster::{self, sentinel};
-use super::keys::{scan, sync};
+use super::keys::{flush, scan, sync};
 use super::reports::{info, keys, latency, memory};
 use super::{
     acl, clients, docs, functions, node, persistence, pubsub, scripts, session, transactions,
@@ -93,8 +93,8 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("debug|sleep", task!(node::debug_sleep)),
     ("discard", Session(transactions::discard)),
     ("echo", Session(session::echo)),
-    ("flushall", task!(scan::flush_all)),
-    ("flushdb", task!(scan::flush_database)),
+    ("flushall", task!(flush::flush_all)),
+    ("flushdb", task!(flush::flush_database)),
     ("function|delete", task!(functions::delete)),
     ("function|dump", task!(functions::dump)),
     ("function|flush", task!(functions::flush)),

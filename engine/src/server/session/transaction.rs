@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::wire::VERSION_FLUSHDB;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::listing;
 use gridkv_core::commands::scripts::functions::failed_invocation;
@@ -131,7 +132,7 @@ impl Session {
             // queue time.
             state.scripts.add(&state.shared.scripts, args[2]);
         }
-        let is_listing = command.has(Flag::ListsKeys) && self.can_isolate_listing(state);
+        let is_listing = command.uses_all_keys() && self.can_isolate(state, command);
         if command.divides_transaction() && !is_listing && !self.client.watches.is_empty() {
             let name = command.name.to_ascii_uppercase();
             let text = format!("ERR {name} is not atomic here, so it cannot follow WATCH");
@@ -161,9 +162,15 @@ impl Session {
         self.reply(|reply| reply.simple("QUEUED"));
     }
 
-    /// Returns true if all keys that the client can list are on this node, or in one slot.
-    fn can_isolate_listing(&self, state: &ServerState) -> bool {
+    /// Returns true if all keys that `command` lists or flushes are on this node, or in one slot.
+    fn can_isolate(&self, state: &ServerState, command: &Command) -> bool {
         let is_one_slot = state.token_key().database_slot(self.client.next_database()).is_some();
+        if command.has(Flag::Flushes) {
+            let Some(replication) = &state.core.replication else { return true };
+            let is_supported =
+                replication.state().is_some_and(|it| it.topology.version >= VERSION_FLUSHDB);
+            return is_one_slot && is_supported && command.name == "flushdb";
+        }
         slot_scope(self.client.scope, self.client.core_port.as_deref(), state.node.router())
             .is_none()
             && (!state.is_replicated() || is_one_slot)
@@ -186,6 +193,7 @@ impl Session {
         if !self.client.user.has_all_permissions() {
             self.recheck_permissions(state, &mut multi.transaction);
         }
+        state.audit_flushes(&self.client, &multi.transaction);
         self.run_transaction(state, multi.transaction);
     }
 

@@ -273,9 +273,26 @@ impl ReadGate {
         self.state.stripes[index].hidden.hide(bits);
     }
 
+    /// Hides all keys until [`ReadGate::unlock_all`].
+    pub fn lock_all(&self) {
+        let mut holds = self.holds[SHARD_STRIPE].borrow_mut();
+        holds.lock_count += 1;
+        holds.lock_bits = ALL_KEYS;
+        self.state.stripes[SHARD_STRIPE].hidden.hide(ALL_KEYS);
+    }
+
+    /// Undoes one [`ReadGate::lock_all`].
+    pub fn unlock_all(&self) {
+        self.unlock_stripe(SHARD_STRIPE);
+    }
+
     /// Undoes one [`ReadGate::lock`].
     pub fn unlock(&self, token: Token) {
-        self.release(locate(token).0, |holds| {
+        self.unlock_stripe(locate(token).0);
+    }
+
+    fn unlock_stripe(&self, index: usize) {
+        self.release(index, |holds| {
             holds.lock_count = holds.lock_count.checked_sub(1).expect("the key is locked");
             if holds.lock_count == 0 {
                 holds.lock_bits = 0;

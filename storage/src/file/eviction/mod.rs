@@ -259,8 +259,9 @@ impl<D: Disk> FileStorage<D> {
         while let Some((key_id, Victim { token, version, key, .. })) = self.next_victim() {
             let tombstone = Mutation::new(&key, None, version);
             let meta = self.index.find(key_id);
-            let (expires_at, payload_bytes) =
-                meta.map_or((None, 0), |it| (it.expires_at, it.payload_bytes.into()));
+            let (version, expires_at, payload_bytes) = meta
+                .map(|it| (it.version, it.expires_at, it.payload_bytes.into()))
+                .unwrap_or_default();
             if let Err(error) =
                 self.apply_newer(key_id, &tombstone, token, self.now, Priority::Deletion)
             {
@@ -274,7 +275,14 @@ impl<D: Disk> FileStorage<D> {
             self.counters.evicted_count += 1;
             if let Some(observer) = &self.observer {
                 let (key, cause) = (Some(&key[..]), RemovalCause::Evicted);
-                observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
+                observer(StoreEvent::Removed {
+                    token,
+                    key,
+                    version,
+                    expires_at,
+                    payload_bytes,
+                    cause,
+                });
             }
         }
         // A tombstone keeps its index entry until it is durable.

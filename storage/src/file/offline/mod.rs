@@ -3,12 +3,15 @@
 mod cuts;
 mod segment_image;
 pub mod slot_restore;
+mod window;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use gridkv_cluster::model::cutoffs::Cutoffs;
 use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, ValueType, Version, WallTime,
@@ -17,6 +20,7 @@ use gridkv_cluster::{
 use self::cuts::consistent_cuts;
 pub use self::cuts::cuts_of_copies;
 pub use self::segment_image::{has_damaged_records, unused_range};
+pub use self::window::RestoreWindow;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
@@ -31,10 +35,10 @@ use super::recovery::{RecoveryOptions, RecoveryReport};
 use super::{FileOptions, FileStorage};
 use crate::atomic_file::UNUSABLE;
 use crate::backend::{
-    Durability, Error, Eviction, Keyspace as _, Log as _, LossPolicy, Options, Records as _,
-    Tombstones,
+    Durability, Error, Eviction, Keyspace as _, Log as _, LossPolicy, Marker, Options,
+    Records as _, Tombstones,
 };
-use crate::directory::{Directory, DirectoryError, SnapshotInfo};
+use crate::directory::{Directory, DirectoryError};
 use crate::disk::{
     BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, parse_file_name,
 };
@@ -261,6 +265,16 @@ impl<D: Disk> FileStorage<D> {
         files.into_iter().map(|(number, _)| number).collect()
     }
 
+    /// Returns the cutoffs that the lanes of a standalone shard record.
+    fn unreclaimed_flushes(&self) -> Cutoffs {
+        let cutoff_of = |database| {
+            let key = Marker::flush_key(self.range, database);
+            let key_id = self.key_id(self.token_key.token(&key), &key);
+            Some((database, self.find_live(key_id, WallTime::EPOCH)?.version.timestamp))
+        };
+        Database::all().filter_map(cutoff_of).collect()
+    }
+
     fn read_value(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         let token = self.token_key.token(key);
         if !self.range.contains(token) {
@@ -411,44 +425,6 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// The range of versions that a restore includes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestoreWindow {
-    /// Version of the last flush. Versions up to it are excluded.
-    pub cleared: Version,
-    /// The highest timestamp included.
-    pub cut: Timestamp,
-}
-
-impl RestoreWindow {
-    /// Returns the window of all versions up to the timestamp `cut`.
-    #[must_use]
-    pub const fn up_to(cut: Timestamp) -> Self {
-        Self { cleared: Version::ZERO, cut }
-    }
-
-    /// Excludes the versions that a flush removed, unless the flush came after the cut.
-    ///
-    /// The WALs alone are not enough to determine this. A member that missed the flush still has
-    /// the old records, while the other members drop their flush record once nothing older remains
-    /// in their files.
-    #[must_use]
-    pub fn after_flush(self, cleared: Version) -> Self {
-        let is_before = cleared.timestamp <= self.cut;
-        if is_before { Self { cleared: self.cleared.max(cleared), ..self } } else { self }
-    }
-
-    /// Returns the window of snapshots that were taken together, or `None` if there are none.
-    pub fn from_snapshots<'n>(
-        snapshots: impl IntoIterator<Item = &'n SnapshotInfo>,
-    ) -> Option<Self> {
-        snapshots.into_iter().fold(None, |window, snapshot| {
-            let cleared = snapshot.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
-            Some(window.unwrap_or_else(|| Self::up_to(snapshot.cut)).after_flush(cleared))
-        })
-    }
-}
-
 /// Fills a new directory with the merged records of its sources, restricted to a window. The
 /// sources are either one directory or the directories of a cluster's members, some of which may be
 /// missing records that others have. The shard counts may differ.
@@ -574,17 +550,17 @@ impl<D: Disk> MergeSource<'_, D> {
     /// Visits the live records, except those that another shard has deleted.
     fn visit(
         &self,
-        RestoreWindow { cleared, cut }: RestoreWindow,
+        window: RestoreWindow,
         visit: &mut dyn FnMut(&Mutation<'_>) -> Result<(), OfflineError>,
     ) -> Result<RestoreStats, OfflineError> {
         let mut restored = RestoreStats::default();
-        let mut deleted = Deletions { keys: BTreeMap::new(), cleared };
+        let mut deleted = Deletions { keys: BTreeMap::new(), cleared: window.cleared };
         if self.are_replicas {
             for number in 0..self.shard_count {
                 let (mut store, _) = (self.open)(number)?;
                 for file in store.segment_files() {
                     let includes = |key: &[u8]| (self.includes)(number, key);
-                    store.collect_deletions(file, cut, &includes, &mut deleted)?;
+                    store.collect_deletions(file, window.cut, &includes, &mut deleted)?;
                 }
             }
         }
@@ -594,11 +570,13 @@ impl<D: Disk> MergeSource<'_, D> {
             let mut missing_count = store.index.totals().key_count;
             restored.read_shard_count += 1;
             restored.read_record_count += missing_count;
+            let flushed = window.after_database_flushes(&store.unreclaimed_flushes()).flushed;
             for file in store.segment_files() {
                 store.visit_live(file, &mut |mutation| {
                     missing_count = missing_count.saturating_sub(1);
-                    let should_visit =
-                        (self.includes)(number, mutation.key) && !deleted.supersedes(mutation);
+                    let should_visit = (self.includes)(number, mutation.key)
+                        && !deleted.supersedes(mutation)
+                        && flushed.tombstone(mutation.key, mutation.version).is_none();
                     if should_visit { visit(mutation) } else { Ok(()) }
                 })?;
             }

@@ -430,8 +430,8 @@ fn observer_learns_of_every_change() {
     for (change, is_in_memory) in changes.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let (mut fixture, token) = (Fixture::new(Durability::None), token_of(b"key"));
         if is_in_memory {
-            fixture.shard.store =
-                Box::new(crate::MemoryStorage::new(&contract::options(Tombstones::Keep)));
+            let store = crate::MemoryStorage::new(&contract::options(Tombstones::Keep));
+            fixture.shard = ReplicaStore::new(Box::new(store), Durability::Commit);
         }
         let write = |number| Mutation::new(b"key", Some(b"value"), version(number));
         fixture.write(1, b"other", b"value", 1);

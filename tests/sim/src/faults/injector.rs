@@ -256,7 +256,8 @@ impl World {
             Fault::Flush if is_up && !self.nodes[node].is_paused => {
                 self.delay_flush_on_peer(node);
                 let now = self.node_now(node);
-                self.process_mut(node).flush(now);
+                let database = crate::flushed_database(self.options.seed);
+                self.process_mut(node).flush(now, database);
                 self.run_iteration(node);
             }
             Fault::Change => return self.start_membership_change(node),

@@ -11,7 +11,7 @@ pub(super) fn check(world: &mut World) {
     }
     let mut checked = 0;
     for (replied, epoch) in world.monitor.flushes.iter().filter_map(|it| it.success()) {
-        let cleared = world.monitor.topologies[&epoch.0].flush_cutoff();
+        let cleared = world.monitor.topologies[&epoch.0].flushes.latest();
         for write in world.history.operations.iter().filter(|it| it.invoked_at > replied) {
             let Some(version) = write.written_version() else { continue };
             checked += 1;

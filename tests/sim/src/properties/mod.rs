@@ -83,7 +83,7 @@ pub(super) fn check(world: &mut World) {
 /// Returns the version of the last flush. All older data has been removed.
 fn flush_cutoff(world: &World) -> Version {
     let topologies = world.running().filter_map(|(_, process)| process.topology());
-    topologies.map(|it| it.flush_cutoff()).max().unwrap_or_default()
+    topologies.map(|it| it.flushes.latest()).max().unwrap_or_default()
 }
 
 /// Returns the version up to which all replicas are identical and tombstones have been collected.

@@ -58,10 +58,15 @@ impl FlushRequest {
         self.reply.and_then(|(at, result)| Some((at, result.ok()?)))
     }
 
+    /// The cutoff of a single database has node 0, whichever node has requested it.
+    fn may_be_from(&self, node: NodeId) -> bool {
+        self.version.node == node || node == NodeId(0)
+    }
+
     /// Returns `true` if this request may have caused the flush by `node` in the topology of this
     /// epoch.
     pub(super) fn may_have_caused(&self, node: NodeId, epoch: u64) -> bool {
-        self.version.node == node
+        self.may_be_from(node)
             && match self.reply {
                 Some((_, Ok(done))) => done.0 >= epoch,
                 Some((_, Err(Failure::Refused(_)))) => false,
@@ -132,7 +137,7 @@ impl World {
         let mut applied = Vec::new();
         let mut last_cutoff = Version::ZERO;
         for (epoch, topology) in &self.monitor.topologies {
-            let cutoff = topology.flush_cutoff();
+            let cutoff = topology.flushes.latest();
             if cutoff <= last_cutoff {
                 continue;
             }
@@ -147,7 +152,7 @@ impl World {
             let started_at = started_at.or_else(|| candidates.map(|it| it.started_at).min());
             // A request may be executed again after its reply if its node did not know that it had
             // completed.
-            let from_node = flushes.iter().filter(|it| it.version.node == cutoff.node);
+            let from_node = flushes.iter().filter(|it| it.may_be_from(cutoff.node));
             let started_at = started_at.or_else(|| from_node.map(|it| it.started_at).min());
             let propagation_delay = self.options.mail.delay_max + Duration::from_millis(1);
             applied.push(AppliedFlush {

@@ -7,9 +7,9 @@ use super::monitor::Monitor;
 
 pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let previous = monitor.topologies.range(..topology.epoch).next_back();
-    let cleared = topology.flush_cutoff();
+    let cleared = topology.flushes.latest();
     let is_known = monitor.topologies.contains_key(&topology.epoch);
-    if is_known || previous.is_none_or(|(_, previous)| previous.flush_cutoff() >= cleared) {
+    if is_known || previous.is_none_or(|(_, previous)| previous.flushes.latest() >= cleared) {
         return;
     }
     let mut flushes = monitor.flushes.iter();

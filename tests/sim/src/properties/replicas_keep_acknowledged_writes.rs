@@ -23,7 +23,7 @@ pub(crate) fn replicas_keep_acknowledged_writes(
     if host.is_rolled_back || host.is_corrupted || has_read_faults {
         return;
     }
-    let floor = newest.flush_cutoff().max(newest.gc.horizon());
+    let floor = newest.flushes.latest().max(newest.gc.horizon());
     let shard_count = world.options.layouts[node].shards;
     let shard_of = |token| {
         let shard =

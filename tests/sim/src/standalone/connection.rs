@@ -178,11 +178,12 @@ impl Connection {
         Ok(reply.expect("the reply is complete").0)
     }
 
-    /// Runs `FLUSHALL`.
+    /// Runs `FLUSHDB` or `FLUSHALL`.
     pub(super) async fn flush(&self) -> Value {
         let result = Rc::new(Cell::new(None));
         let sender = Rc::clone(&result);
-        self.node().core(self.core).flush_all(Box::new(move |end| sender.set(Some(end))));
+        let database = self.node().options.flushed_database;
+        self.node().core(self.core).flush(database, Box::new(move |end| sender.set(Some(end))));
         let result = self.wait_for(|_| result.take()).await;
         result.map_or_else(|failure| Value::Error(failure.to_string().into()), Value::Simple)
     }

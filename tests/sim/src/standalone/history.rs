@@ -3,6 +3,8 @@
 use gridkv_core::shard::Layout;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::node::NodeOptions;
+
 /// The time of an event that never happened.
 pub(super) const NEVER: u64 = u64::MAX;
 
@@ -76,12 +78,21 @@ pub(super) struct History {
     pub(super) evicts: bool,
     /// True once a core has stopped, on a node that has no logs to roll back.
     has_stopped_core: bool,
+    /// True if a flush clears each shard on its own, instead of being a transaction.
+    clears_shards: bool,
     now: u64,
 }
 
 impl History {
-    pub(super) const fn new(layout: Layout, evicts: bool) -> Self {
-        Self { operations: Vec::new(), layout, evicts, has_stopped_core: false, now: 0 }
+    pub(super) const fn new(options: &NodeOptions) -> Self {
+        Self {
+            operations: Vec::new(),
+            layout: options.layout,
+            evicts: options.evicts,
+            has_stopped_core: false,
+            clears_shards: options.flushed_database.is_none(),
+            now: 0,
+        }
     }
 
     pub(super) const fn on_core_stopped(&mut self) {
@@ -89,10 +100,10 @@ impl History {
     }
 
     /// Returns true if the operation may have been applied on only some shards. With logs, that
-    /// can happen only to a flush.
+    /// can happen only to `FLUSHALL`.
     pub(super) fn may_be_partial(&self, operation: &Operation) -> bool {
         operation.outcome == Outcome::Unknown
-            && (self.has_stopped_core || operation.keys.is_empty())
+            && (self.has_stopped_core || (self.clears_shards && operation.keys.is_empty()))
     }
 
     /// Records the start of an operation and returns its number.

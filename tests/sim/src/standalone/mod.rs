@@ -92,6 +92,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "crashes in recovery",
         "stopped cores",
         "crashes on a full disk",
+        "probe: a flushed value is reclaimed",
         "probe: a task waits for a permit",
         "probe: a request waits for memory",
         "probe: a task drops its values",

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
@@ -40,6 +41,8 @@ pub(super) struct NodeOptions {
     pub(super) evicts: bool,
     pub(super) has_expiry: bool,
     pub(super) has_flushes: bool,
+    /// The database that a flush removes, or `None` for all.
+    pub(super) flushed_database: Option<Database>,
     has_disk_faults: bool,
     /// Number of process lifetimes with faults enabled.
     pub(super) lifetime_count: usize,
@@ -71,6 +74,7 @@ impl NodeOptions {
             evicts: !has_disks && rng.bool(),
             has_expiry: rng.u8(..3) == 0,
             has_flushes: rng.u8(..3) == 0,
+            flushed_database: crate::flushed_database(seed),
             has_disk_faults: has_disks && rng.bool(),
             lifetime_count: if has_disks { rng.usize(1..=3) } else { 1 },
             client_count: rng.usize(2..=8),
@@ -144,7 +148,7 @@ impl Node {
             has_faults: false,
             is_in_snapshot: false,
             rng,
-            history: History::new(options.layout, options.evicts),
+            history: History::new(&options),
             report: Report::default(),
         };
         node.start();
@@ -214,7 +218,10 @@ impl Node {
             .zip(&all)
             .all(|(it, own)| it.retire_recovered(point, own, run_disk));
         assert_ne!(is_done, has_crashed.get(), "recovery failed on working disks");
-        shards.into_iter().zip(&all).filter(|_| is_done).for_each(|(it, own)| it.delete_lanes(own));
+        for (shard, own) in shards.into_iter().zip(&all).filter(|_| is_done) {
+            shard.resume_flushes().expect("the disks work during recovery");
+            shard.delete_lanes(own);
+        }
         is_done
     }
 

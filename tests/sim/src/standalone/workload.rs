@@ -309,11 +309,8 @@ impl Connection {
                 continue;
             };
             assert!(node.cores[core].is_some(), "shared read from a stopped core");
-            // A flush is not atomic with respect to single-key reads.
-            if found.is_empty() || !node.options.has_flushes {
-                found.push(key.clone());
-                lists.push(parse_list(&record.map(|(value, _)| value).unwrap_or_default()));
-            }
+            found.push(key.clone());
+            lists.push(parse_list(&record.map(|(value, _)| value).unwrap_or_default()));
         }
         if !found.is_empty() {
             node.report.count("shared reads");

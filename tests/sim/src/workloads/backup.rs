@@ -103,9 +103,10 @@ impl World {
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
             process.announce_cut(cut);
         }
-        let flushes =
-            self.running().filter_map(|(_, process)| Some(process.topology()?.flush_cutoff()));
-        let window = flushes.fold(RestoreWindow::up_to(cut), RestoreWindow::after_flush);
+        let topologies = self.running().filter_map(|(_, process)| process.topology());
+        let window = topologies.fold(RestoreWindow::up_to(cut), |window, it| {
+            window.after_flush(it.flushes.all()).after_database_flushes(&it.flushes.databases())
+        });
         self.backups.in_progress = Some(Backup {
             window,
             started_at: self.now,

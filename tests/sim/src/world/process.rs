@@ -17,6 +17,7 @@ use std::sync::Arc;
 use gridkv_cluster::anti_entropy::{PeerProgress, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, MemberOutput, Membership};
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::{Level, PeerLag, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
@@ -304,10 +305,10 @@ impl Process {
         self.inboxes.post_from_outside(now.at, core, Envelope::Call { tag, key, call, level });
     }
 
-    /// Proposes to remove all data.
-    pub(crate) fn flush(&mut self, now: Now) {
+    /// Proposes to remove the keys of `database`, or all data.
+    pub(crate) fn flush(&mut self, now: Now, database: Option<Database>) {
         let version = self.core_mut(0).next_version(now);
-        let change = Change::Flush { timestamp: version.timestamp.0, node: version.node.0 };
+        let change = Change::flush(version, database);
         // The version is unique among this process's flushes, so it can serve as the tag.
         let tag = Tag(version.timestamp.0);
         self.flushes.insert(tag, version);

@@ -37,7 +37,7 @@ fn unvoted_request_is_refused() {
     assert_eq!(net.done, [(tag, Err(Failure::Refused(Refusal::NoMajority)))]);
     net.isolated.clear();
     net.run(Duration::from_secs(10));
-    assert_eq!(net.node(2).current().map(|it| it.flush_timestamp), Some(0));
+    assert_eq!(net.node(2).current().map(|it| it.flush_timestamp()), Some(0));
 }
 
 /// One epoch serves all flushes requested before the members froze. A later request must also
@@ -60,13 +60,28 @@ fn concurrent_flushes_are_served_together() {
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
 }
 
+#[test]
+fn flush_serves_only_the_databases_it_covers() {
+    let mut net = Net::new(3);
+    let flush = |database| Change::FlushDatabase { timestamp: 1, database };
+    let all = Change::Flush { timestamp: 1, node: 1 };
+    for (change, tag) in
+        [flush(0), flush(1), flush(2), flush(1), all, flush(3)].into_iter().zip(0..)
+    {
+        net.handle(1, Input::ChangeRequest(Tag(tag), change));
+    }
+    net.run(Duration::from_secs(10));
+    let epochs: Vec<_> = net.done.iter().map(|(tag, done)| (tag.0, done.unwrap().0)).collect();
+    assert_eq!(epochs, [(0, 4), (1, 5), (3, 5), (2, 6), (4, 7), (5, 7)]);
+}
+
 /// A second flush removes the writes made since the first.
 #[test]
 fn second_flush_removes_the_writes_since() {
     let flushed = topology(2, 3).with(&FLUSH);
     let (change, next) =
         resolve(&flushed, &Change::Flush { timestamp: 1, node: 1 }).unwrap().unwrap();
-    assert_eq!((change, next.flush_timestamp), (Change::Flush { timestamp: 78, node: 1 }, 78));
+    assert_eq!((change, next.flush_timestamp()), (Change::Flush { timestamp: 78, node: 1 }, 78));
 }
 
 /// A member that misses the flush keeps accepting writes, possibly with a slow clock.
@@ -83,7 +98,7 @@ fn flush_ends_after_all_clocks_pass_it() {
         assert!(net.done[0].1.is_ok());
         let elapsed = net.now.saturating_since(started_at);
         assert!(expected.contains(&elapsed.as_millis()), "{elapsed:?}");
-        let cutoff = net.node(1).current().unwrap().flush_timestamp;
+        let cutoff = net.node(1).current().unwrap().flush_timestamp();
         let slowest = Timestamp::from_wall(net.wall() - net::DRIFT_MAX).0;
         assert!(slowest > cutoff);
     }
@@ -134,7 +149,7 @@ fn vote_expires_with_its_epoch() {
     net.isolated.clear();
     net.run(Duration::from_secs(10));
     for number in 1..=3 {
-        assert_eq!(net.node(number).current().map(|it| it.flush_timestamp), Some(0));
+        assert_eq!(net.node(number).current().map(|it| it.flush_timestamp()), Some(0));
     }
 }
 

@@ -206,6 +206,8 @@ pub(super) const ROWS: &[Command] = &[
         "Runs a write of the embedded API. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
     command("gridkv|call_ro", -5, &[Flag::ReadOnly, Flag::Internal], "server", "1.0.0", Run::Key(crate::commands::embedded::forwarding::execute),
         "Runs a read of the embedded API. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, READS),
+    command("gridkv|clear", -4, INTERNAL, "server", "1.0.0", Run::MultiKey(listing::execute),
+        "Removes all keys within a transaction.").with_keys(SUBCOMMAND_KEY, REMOVES).with_flag(Flag::FindsKeys),
     command("gridkv|consistency", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for."),
     command("gridkv|delsnapshot", 3, ADMIN, "server", "1.0.0", Run::Task,

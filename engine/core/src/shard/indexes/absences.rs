@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_sets_only_the_earlier_alarms_of_its_key() {
+    fn write_sets_earlier_alarms_of_its_key() {
         let absences = Absences::default();
         let earlier = [1, 1, 2].map(|it| absences.watch(Token(it)));
         absences.on_event(&StoreEvent::Applied(Token(1), &Mutation::new(b"", None, Version::ZERO)));

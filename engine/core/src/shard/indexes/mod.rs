@@ -47,13 +47,19 @@ impl Indexes {
             StoreEvent::Applied(token, mutation) => {
                 self.insert(token, mutation.key, mutation.value.and(mutation.expires_at));
             }
-            StoreEvent::Removed { token, key, expires_at, payload_bytes, cause } => {
+            StoreEvent::Removed { token, key, version, expires_at, payload_bytes, cause } => {
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
                 if let (Some(changed), Some(_)) = (&self.changed_keys, &expiring_key) {
                     let key = Some(key);
-                    let event =
-                        StoreEvent::Removed { token, key, expires_at, payload_bytes, cause };
+                    let event = StoreEvent::Removed {
+                        token,
+                        key,
+                        version,
+                        expires_at,
+                        payload_bytes,
+                        cause,
+                    };
                     changed.on_event(&event);
                 }
                 self.listener.iter().for_each(|listener| listener(key, cause));

@@ -1,4 +1,4 @@
-//! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
+//! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE.
 //!
 //! A scan covers the keys in the connection's database and [scope](crate::server::commands::scope).
 
@@ -7,12 +7,9 @@ use std::time::Instant;
 
 use gridkv_cluster::model::token::database::{Database, name_of};
 use gridkv_cluster::model::token::slot_set::SlotSet;
-use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{ShardRange, Slot, Token};
 use gridkv_core::commands::scan::{ScanCommand, StepRequest};
 use gridkv_core::error::Error;
-use gridkv_core::exec::is_keyword;
-use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, by_database};
 use gridkv_core::shard::Shards;
@@ -22,7 +19,6 @@ use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};
 use crate::api::handle::Handle;
 use crate::api::scan::step_at;
-use crate::peers::calls::clear_cluster;
 use crate::peers::redis_view::slot_map::SlotScope;
 use crate::peers::scan as replicated;
 use crate::server::commands::reply::ReplyExt as _;
@@ -247,61 +243,17 @@ async fn count_keys(call: &TaskCall, scope: Option<SlotScope>) -> Result<u64> {
     Ok(count)
 }
 
-fn check_flush_mode(call: &TaskCall) -> Result {
-    match &call.arguments[1..] {
-        [] => Ok(()),
-        [arg] if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => Ok(()),
-        _ => Err(Failure::Syntax),
-    }
-}
-
-/// `FLUSHALL [ASYNC | SYNC]`. The keys disappear immediately, and their memory is freed
-/// incrementally so that no core stalls.
-///
-/// The scope does not apply. A cluster-aware client sends the command to every master. The first
-/// one flushes all keys; the others find nothing to flush unless there was a write in between.
-pub(crate) async fn flush_all(call: TaskCall) -> Result {
-    check_flush_mode(&call)?;
-    if !call.handle.is_replicated() {
-        call.handle.clear().await?;
-    } else if !replicated::is_empty(&call.handle).await? {
-        clear_cluster(&call.handle, || call.client.liveness.is_connected()).await?;
-    }
-    call.reply_ok();
-    Ok(())
-}
-
-/// `FLUSHDB [ASYNC | SYNC]`. A standalone node clears the shards that hold only database 0. All
-/// other keys are deleted one by one: a cluster cannot rule out that another database gets its first
-/// key during a flush. The scope does not apply.
-pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
-    check_flush_mode(&call)?;
-    call.handle = call.handle.with_consistency(Level::Quorum);
-    let (handle, mut slots) = (&call.handle, slots(&call, None));
-    if call.client.database == Database::ZERO && !handle.is_replicated() {
-        // This finds out which databases a reopened store has. Otherwise all count as used.
-        census::recent(handle).await?;
-        let shared = |it: &mut crate::cores::Shard| {
-            it.view().store().shard.has_databases().then(|| it.range())
-        };
-        let before = handle.run_on_all(shared).await?;
-        handle.transact(call.core, Core::flush_unshared).await?;
-        let after = handle.run_on_all(shared).await?;
-        let remaining = slots.insert(SlotSet::default());
-        for slot in before.into_iter().chain(after).flatten().flat_map(ShardRange::slots) {
-            remaining.set(slot, true);
-        }
-    }
-    let mut scan = DatabaseScan::new(&call, slots.as_ref(), DatabaseScan::ALL);
+/// Deletes the keys of the client's database one by one.
+pub(super) async fn delete_keys(call: &TaskCall) -> Result {
+    let slots = slots(call, None);
+    let mut scan = DatabaseScan::new(call, slots.as_ref(), DatabaseScan::ALL);
     let partly = |error| Error::Partly(Box::new(error));
-    let mut step =
-        scan.step().await.map_err(|it| if handle.is_replicated() { it } else { partly(it) })?;
+    let mut step = scan.step().await?;
     while let Some(keys) = step {
-        let batch = handle.batch();
+        let batch = call.handle.batch();
         keys.iter().for_each(|key| _ = batch.delete(key));
         batch.run().await.check().map_err(partly)?;
         step = scan.step().await.map_err(partly)?;
     }
-    call.reply_ok();
     Ok(())
 }

@@ -12,7 +12,7 @@ use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_cluster::wire::message::{self, PeerRequestKind};
-use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp};
+use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp, Version};
 use gridkv_core::replication::ReplicationOutput;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::shard::Layout;
@@ -459,8 +459,9 @@ impl Cluster {
     /// Flushes up to a recent time. Each node applies that when it learns of the topology.
     pub(super) fn flush(&mut self, _: usize) {
         if self.topologies.iter().all(|it| it.0.recovering.is_empty()) {
-            let timestamp = Timestamp::last_of(wall_at(self.now)).0;
-            self.change(&Change::Flush { timestamp, node: 1 });
+            let version =
+                Version { timestamp: Timestamp::last_of(wall_at(self.now)), node: NodeId(1) };
+            self.change(&Change::flush(version, crate::flushed_database(self.options.seed)));
         }
     }
 

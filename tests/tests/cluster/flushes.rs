@@ -1,0 +1,78 @@
+//! `FLUSHDB` in a cluster.
+
+use gridkv_cluster::wire::VERSION_FLUSHDB;
+use gridkv_tests::checks::flushes::{
+    assert_flushed, check_flush_in_transaction, fill_databases, flush_and_rewrite,
+};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::server::{ServerProcess, run_cli};
+
+use crate::backup::{snapshot, snapshot_paths};
+use crate::restores::from_args;
+
+#[test]
+#[ignore = "slow"]
+fn member_that_missed_flushes_serves_no_old_key() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    fill_databases(&mut cluster.members[0].connect_at("all"));
+    cluster.kill_and_detect(&[2]);
+    flush_and_rewrite(&mut cluster.members[0].connect(), 1);
+    flush_and_rewrite(&mut cluster.members[1].connect(), 0);
+    cluster.members[2].start();
+    cluster.wait_until_ready();
+    cluster.kill_and_detect(&[0]);
+    assert_flushed(&mut cluster.members[2].connect(), &[0, 1]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn restore_omits_a_flushed_database() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut client = cluster.members[0].connect();
+    fill_databases(&mut client);
+    flush_and_rewrite(&mut client, 0);
+    let paths = snapshot_paths(&snapshot(&mut cluster, "flushed"));
+    let (_root, data) = temp_path("restored");
+    run_cli(&[&["restore", "--data", utf8(&data)], &from_args(&paths)[..]].concat())
+        .assert_success();
+    assert_flushed(&mut ServerProcess::on_disk(&data, "").connect(), &[0]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn flushdb_is_atomic_with_writes_of_its_slot() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut client, mut other] = [0, 1].map(|it| cluster.members[it].connect());
+    client.cmd_ok("SELECT 3");
+    other.cmd_ok("SELECT 3");
+    check_flush_in_transaction(&mut client, &mut other);
+}
+
+#[test]
+#[ignore = "slow"]
+fn flushdb_works_during_a_rolling_upgrade() {
+    let mut cluster = Cluster::new(3, &Spec::memory());
+    cluster.members[1].set("--protocol", &(VERSION_FLUSHDB - 1).to_string());
+    cluster.start_all();
+    cluster.wait_until_ready();
+    let mut client = cluster.members[0].connect();
+    fill_databases(&mut client);
+    flush_and_rewrite(&mut client, 1);
+    assert_flushed(&mut client, &[1]);
+}
+
+/// The lane of an unreclaimed flush must not be replicated.
+#[test]
+#[ignore = "slow"]
+fn flushed_node_becomes_the_first_member() {
+    let mut cluster = Cluster::new(1, &Spec::file().with("--replicas 1"));
+    let mut node = ServerProcess::on_disk(&cluster.members[0].data, "");
+    fill_databases(&mut node.connect());
+    flush_and_rewrite(&mut node.connect(), 0);
+    node.signal(rustix::process::Signal::KILL);
+    node.wait();
+    cluster.start_all();
+    cluster.wait_until_ready();
+    assert_flushed(&mut cluster.members[0].connect(), &[0]);
+}
