@@ -18,8 +18,9 @@
 //! - [`machine`]: the core, its queues, and forwarding to other cores
 //! - [`replication`]: drives the protocols of `gridkv-cluster`
 //! - [`transaction`]: locks, and commits over several shards
-//! - [`commands`]: the command table and its handlers, scripts, permissions, Redis file formats, and
-//!   the operations of the embedded API
+//! - [`commands`]: the command table and its handlers, scripts, permissions, and the operations of the
+//!   embedded API
+//! - `rdb`: the codec of `DUMP` and of Redis dump files
 //! - [`exec`]: the request loop, and suspension
 //! - [`types`]: hashes, lists, sets, sorted sets and streams; [`scan`]: incremental key scans
 //! - [`shard`]: the stores, and the view that a request has of them
@@ -42,6 +43,8 @@ pub mod error;
 pub mod glob;
 pub mod machine;
 pub mod pubsub;
+#[cfg(feature = "commands")]
+pub mod rdb;
 pub mod replies;
 pub mod reply_to;
 pub mod resp;

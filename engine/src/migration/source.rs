@@ -11,10 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use gridkv_core::commands::aof::{TouchedKeys, manifest};
-use gridkv_core::commands::rdb::{
-    Commands, Entries, Entry, Libraries, STREAM_DATABASE, SlotImports,
-};
 use gridkv_core::exec::parse_number;
+use gridkv_core::rdb::{Commands, Entries, Entry, Libraries, STREAM_DATABASE, SlotImports};
 
 /// The validated input.
 #[derive(Default)]

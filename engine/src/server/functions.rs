@@ -12,8 +12,8 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use gridkv_core::commands::rdb::{dump_libraries, restore_libraries};
 use gridkv_core::commands::scripts::functions::{Change, Libraries, Library};
+use gridkv_core::rdb::{dump_libraries, restore_libraries};
 use gridkv_storage::directory::FUNCTIONS;
 
 use crate::config::Config;

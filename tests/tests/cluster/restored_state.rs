@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 
-use gridkv_core::commands::rdb::Commands;
+use gridkv_core::rdb::Commands;
 use gridkv_tests::client::{Client, bulk, ok, text, variadic};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};

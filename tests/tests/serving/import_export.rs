@@ -206,11 +206,11 @@ fn commands_after_rdb_preamble_are_imported() {
 fn oversized_values_are_named_and_skipped() {
     let node = Node::start_with(SHAPES[1], &[("max_value", "100KiB")]);
     let (_root, path) = temp_path("dump.rdb");
-    let (mut writer, mut file) = (gridkv_core::commands::rdb::Writer::default(), Vec::new());
+    let (mut writer, mut file) = (gridkv_core::rdb::Writer::default(), Vec::new());
     writer.begin(&mut file);
     for number in 0..2_000 {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };
-        let record = gridkv_core::commands::rdb::Value::String(vec![b'v'; len]);
+        let record = gridkv_core::rdb::Value::String(vec![b'v'; len]);
         let key = format!("key:{number}");
         writer.entry(&mut file, key.as_bytes(), &record, None, gridkv::value::WallTime::EPOCH);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv::value::WallTime;
-use gridkv_core::commands::rdb::{self, Commands, Writer};
+use gridkv_core::rdb::{self, Commands, Writer};
 use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::{Client, bulk, variadic};

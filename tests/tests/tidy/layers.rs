@@ -44,6 +44,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "replication",
             "transaction",
             "commands",
+            "rdb",
             "exec",
             "scan types",
             "shard",

@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_core::commands::rdb::Commands;
+use gridkv_core::rdb::Commands;
 
 use super::*;
 use crate::options::parse_measure;

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
-use gridkv_core::commands::rdb::{Commands, Entries, Value};
+use gridkv_core::rdb::{Commands, Entries, Value};
 
 use super::builder::{Builder, clamped_len};
 use super::{BYTES_MAX, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX};

@@ -1,6 +1,6 @@
 use std::io::Write as _;
 
-use gridkv_core::commands::rdb::{Value, Writer};
+use gridkv_core::rdb::{Value, Writer};
 use gridkv_core::resp::encode_command;
 
 use crate::options::parse_measure;

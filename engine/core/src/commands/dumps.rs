@@ -3,9 +3,9 @@
 
 use gridkv_cluster::WallTime;
 
-use super::rdb::{self, Index};
 use super::strings::TimeUnit;
 use crate::exec::{KeyCall, integer, is_keyword, parse_number};
+use crate::rdb::{self, Index};
 use crate::resp::failure::{Failure, Result};
 use crate::types::btree::open::{Mode, with_collection};
 use crate::types::btree::pager::PageSource;

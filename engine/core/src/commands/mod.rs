@@ -29,8 +29,6 @@ pub mod listing;
 pub mod monitor;
 #[cfg(feature = "commands")]
 pub(crate) mod multi_key;
-#[cfg(feature = "commands")]
-pub mod rdb;
 pub mod scan;
 #[cfg(feature = "commands")]
 pub mod scripts;

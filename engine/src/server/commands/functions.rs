@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use gridkv_cluster::catalog::{Catalog, Kind};
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::rdb::{dump_libraries, restore_libraries};
 use gridkv_core::commands::scripts::functions::{Change, LIBRARY_BYTES_MAX, Libraries, Library};
 use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::glob;
+use gridkv_core::rdb::{dump_libraries, restore_libraries};
 use gridkv_core::resp::Reply;
 use gridkv_core::resp::failure::Failure;
 

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, OnceLock};
 
 use gridkv_cluster::ClientSlot;
-use gridkv_core::commands::rdb::Commands;
+use gridkv_core::rdb::Commands;
 
 use super::*;
 use crate::workload::CustomCommand;

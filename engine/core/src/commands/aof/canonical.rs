@@ -5,8 +5,8 @@
 
 use gridkv_cluster::WallTime;
 
-use crate::commands::rdb::complete_checksum;
 use crate::exec::{integer, is_keyword, parse_number};
+use crate::rdb::complete_checksum;
 
 /// The name and the arguments of a command.
 pub(super) type Args = Vec<Vec<u8>>;

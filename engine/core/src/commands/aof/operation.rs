@@ -11,10 +11,10 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::canonical::{Args, canonicalize};
-use crate::commands::rdb::{RestoreError, restore};
 use crate::commands::table::lookup;
 use crate::commands::unsupported::{data_type_of, is_module_command};
 use crate::exec::{Command, Flag, KeySearch, is_keyword, option_positions, parse_number, text};
+use crate::rdb::{RestoreError, restore};
 
 /// The effect of a command. Keys are identified by argument position.
 pub(super) enum Operation {

@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::operation::Operation;
 use super::*;
-use crate::commands::rdb::{Entry, Value, dump};
 use crate::commands::table;
 use crate::exec::{Flag, text};
 use crate::machine::tests::{store_options, token_key};
+use crate::rdb::{Entry, Value, dump};
 use crate::types::hash::Fields;
 
 const NOW: WallTime = WallTime::from_millis(1_000_000);

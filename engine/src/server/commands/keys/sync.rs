@@ -17,12 +17,12 @@ use std::time::Duration;
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_cluster::wire::call::ExportedKey;
-use gridkv_core::commands::rdb::{
-    EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Value, Writer, encode_entry, read_part,
-};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::exec::{is_keyword, text};
+use gridkv_core::rdb::{
+    EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Value, Writer, encode_entry, read_part,
+};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::View;
 

@@ -1,8 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::commands::rdb::Commands;
 use crate::exec::text;
+use crate::rdb::Commands;
 
 /// Expiry times up to this one may have passed on the target.
 const HORIZON: WallTime = WallTime::from_millis(100);

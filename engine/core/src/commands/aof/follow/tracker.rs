@@ -7,8 +7,8 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Effect, Write};
-use crate::commands::rdb::{Libraries, Value};
 use crate::exec::parse_number;
+use crate::rdb::{Libraries, Value};
 use crate::resp::encode_command;
 use crate::types::hash::Fields;
 

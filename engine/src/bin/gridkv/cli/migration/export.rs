@@ -12,7 +12,7 @@ use std::time::Instant;
 use clap::{Arg, ArgMatches, Command};
 use gridkv::value::WallTime;
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::rdb::{
+use gridkv_core::rdb::{
     EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Entries, Entry, Format, Value, Writer,
 };
 use gridkv_core::types::hash::Fields;

@@ -12,7 +12,7 @@ use gridkv::value::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
-use gridkv_core::commands::rdb::{Value, dump};
+use gridkv_core::rdb::{Value, dump};
 use gridkv_core::resp;
 use gridkv_core::types::hash::Fields;
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv::value::WallTime;
 use gridkv_cluster::ClientSlot;
-use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
+use gridkv_core::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
 use gridkv_core::resp;
 use gridkv_core::types::hash::{Field, Fields};
 

@@ -1,6 +1,6 @@
 //! Reads whole values with their expiries from a server.
 
-use gridkv_core::commands::rdb::{self, decode_dump};
+use gridkv_core::rdb::{self, decode_dump};
 use gridkv_core::resp::Value;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

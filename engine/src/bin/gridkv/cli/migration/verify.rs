@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Command};
 use gridkv::value::WallTime;
 use gridkv_cluster::ClientSlot;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
-use gridkv_core::commands::rdb::{self, Difference, Libraries};
+use gridkv_core::rdb::{self, Difference, Libraries};
 use gridkv_core::resp::Value;
 use gridkv_core::types::hash::Fields;
 

@@ -13,7 +13,7 @@ use gridkv::migration::Source;
 use gridkv::value::WallTime;
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Step, Write, plan};
-use gridkv_core::commands::rdb::Entry;
+use gridkv_core::rdb::Entry;
 use gridkv_core::resp::Value;
 
 use super::Shard;

@@ -22,8 +22,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gridkv_core::commands::aof::follow::Tracker;
-use gridkv_core::commands::rdb::Commands;
 use gridkv_core::exec::parse_number;
+use gridkv_core::rdb::Commands;
 use gridkv_storage::atomic_file::{self, Access};
 
 use crate::cli::connection::request;
