@@ -20,7 +20,7 @@
 //! - [`transaction`]: locks, and commits over several shards
 //! - [`commands`]: the command table and its handlers, scripts, permissions, and the operations of the
 //!   embedded API
-//! - `rdb`: the codec of `DUMP` and of Redis dump files
+//! - `lua`: the script runtime; `rdb`: the codec of `DUMP` and of Redis dump files
 //! - [`exec`]: the request loop, and suspension
 //! - [`types`]: hashes, lists, sets, sorted sets and streams; [`scan`]: incremental key scans
 //! - [`shard`]: the stores, and the view that a request has of them
@@ -41,6 +41,8 @@ pub mod commands;
 mod coroutine;
 pub mod error;
 pub mod glob;
+#[cfg(feature = "scripts")]
+pub mod lua;
 pub mod machine;
 pub mod pubsub;
 #[cfg(feature = "commands")]

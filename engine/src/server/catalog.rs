@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
 use gridkv_cluster::user_lease::Standing;
-use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::commands::scripts::functions::Library;
+use gridkv_core::exec::script::digest;
 
 use super::driver::ServerCore;
 use super::shared::ServerNode;

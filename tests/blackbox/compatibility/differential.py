@@ -8,7 +8,7 @@ Redis 8.8 is the reference for the cases with commands that only it has.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 With --tiny-cache, the larger collections do not fit into memory, so their commands have to wait for the disk.
 
-Scripts are compared in four ways. The fixed scripts in engine/core/src/commands/scripts/lua/cases.txt run first; --record writes
+Scripts are compared in four ways. The fixed scripts in engine/core/src/lua/cases.txt run first; --record writes
 Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Others
 write and then end in a random way, also on a cluster. Finally, some cases send each command from a script, with either protocol
 of redis.setresp.
@@ -27,7 +27,7 @@ import time
 import collection_cases
 from harness import REPOSITORY, UNTUNED, Client, Cluster, Error, expect, failed, until
 
-SCRIPT_CASES = REPOSITORY / "engine/core/src/commands/scripts/lua/cases.txt"
+SCRIPT_CASES = REPOSITORY / "engine/core/src/lua/cases.txt"
 TAG = "{tag}"
 # The shards divide the smallest cache among themselves. Syncs would only make the run slower.
 TINY_CACHE = dict(storage="file", cache="1MiB", shards=64, segment="1MiB", durability="none")

@@ -1,5 +1,5 @@
 //! Tests of the interface between scripts and the node. The language and its libraries are tested
-//! in `engine/core/src/commands/scripts/lua`.
+//! in `engine/core/src/lua`.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, error_text, report_field, text};

@@ -3,7 +3,7 @@
 use gridkv_cluster::catalog::Kind;
 use gridkv_cluster::wire::VERSION_MIN;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_core::commands::scripts::cache::digest;
+use gridkv_core::exec::script::digest;
 use gridkv_core::resp::failure::Failure;
 
 use super::{Result, SessionCall, TaskCall};
@@ -32,7 +32,7 @@ pub(super) async fn load_in_cluster(mut call: TaskCall) -> Result {
 /// Compiles and caches a script, and returns its digest.
 fn register(state: &mut ServerState, source: &[u8]) -> Result<String> {
     #[cfg(feature = "scripts")]
-    gridkv_core::commands::scripts::lua::check(state.core.budget(), source)?;
+    gridkv_core::lua::check(state.core.budget(), source)?;
     if state.is_replicated() {
         state
             .node

@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sha1::{Digest as _, Sha1};
-
+use crate::exec::script::digest;
 use crate::resp::failure::Failure;
 
 /// Maximum total size of the registered scripts, in bytes. The oldest are evicted first.
@@ -16,11 +15,6 @@ const SCRIPT_BYTES_MAX: usize = 16 << 20;
 const RECENT_COUNT_MAX: usize = 500;
 /// The length of a SHA-1 in hexadecimal.
 const DIGEST_LEN: usize = 40;
-
-/// Returns the SHA-1 of a script in hexadecimal.
-pub fn digest(script: &[u8]) -> String {
-    format!("{:x}", Sha1::digest(script))
-}
 
 /// The scripts known to a node.
 #[derive(Debug, Default)]

@@ -21,9 +21,10 @@ use std::sync::Arc;
 use gridkv_cluster::model::archive::read_owned;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use super::{Program, run_atomically};
+use super::run_atomically;
 use crate::account::WorkBudget;
 use crate::exec::scope::TxnScope;
+use crate::exec::script::{Function, NO_WRITES, Program};
 use crate::exec::{Command, Flag, integer, text};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
@@ -34,34 +35,11 @@ pub const LIBRARY_BYTES_MAX: usize = 16 << 20;
 const SINGLE_BYTES_MAX: usize = 2 << 20;
 /// The maximum length of the name of a library or function, in bytes.
 const NAME_BYTES_MAX: usize = 1 << 10;
-/// The names of the flags. The first stands for the lowest bit of [`Function::flags`].
-pub(super) const FLAG_NAMES: [&str; 5] =
-    ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
-pub(super) const NO_WRITES: u8 = 1;
-#[cfg(feature = "scripts")]
-pub(super) const ALLOW_OOM: u8 = 2;
 /// Replaces the flags in an invocation whose rest is an error message.
 const FAILED: u8 = u8::MAX;
 
 fn error(message: impl std::fmt::Display) -> Failure {
     Failure::Text(format!("ERR {message}"))
-}
-
-/// A function that a library registers.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Function {
-    pub name: String,
-    pub description: Option<Vec<u8>>,
-    pub(super) flags: u8,
-}
-
-impl Function {
-    /// Returns the names of its flags.
-    pub fn flag_names(&self) -> Vec<&'static str> {
-        let is_set =
-            |(bit, name): (usize, &&'static str)| (self.flags >> bit & 1 == 1).then_some(*name);
-        FLAG_NAMES.iter().enumerate().filter_map(is_set).collect()
-    }
 }
 
 /// A library whose top-level code has run successfully.

@@ -10,29 +10,19 @@
 //! It has no functions that reach outside the store.
 
 pub mod cache;
-pub mod functions;
 #[cfg(feature = "scripts")]
-pub mod lua;
+mod commands;
+pub mod functions;
 
 #[cfg(feature = "scripts")]
-use self::lua::{registered_functions, run};
+use self::commands::run;
 use crate::exec::integer;
 use crate::exec::scope::TxnScope;
+use crate::exec::script::Program;
+#[cfg(feature = "scripts")]
+use crate::lua::registered_functions;
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
-
-/// The code of a request.
-#[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "scripts"), expect(dead_code, reason = "only the interpreter reads it"))]
-enum Program<'a> {
-    Script(&'a [u8]),
-    /// A function, with the source of its library.
-    Function {
-        name: &'a [u8],
-        flags: u8,
-        source: &'a [u8],
-    },
-}
 
 /// `EVAL script numkeys [key ...] [argument ...]`
 pub(crate) fn eval(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
@@ -80,6 +70,6 @@ fn run(
 fn registered_functions(
     _: &crate::account::WorkBudget,
     _: &[u8],
-) -> Result<Vec<functions::Function>> {
+) -> Result<Vec<crate::exec::script::Function>> {
     Err(Failure::text(NO_SCRIPTS))
 }

@@ -8,8 +8,8 @@ use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{Error, Function, Lua, Table};
 
 use super::native::OUT_OF_MEMORY;
-use crate::commands::scripts::functions::{ALLOW_OOM, NO_WRITES};
 use crate::exec::job::Access;
+use crate::exec::script::{ALLOW_OOM, NO_WRITES};
 use crate::exec::text;
 use crate::resp::failure::Failure;
 use crate::shard::Role;
@@ -61,10 +61,10 @@ fn on_compiler_stack<T>(
 
 /// The effect of a script's flags.
 #[derive(Clone, Copy)]
-pub(super) struct ScriptFlags {
-    pub(super) access: Access,
+pub(crate) struct ScriptFlags {
+    pub(crate) access: Access,
     /// `None` if the first write command determines it.
-    pub(super) role: Option<Role>,
+    pub(crate) role: Option<Role>,
 }
 
 impl ScriptFlags {

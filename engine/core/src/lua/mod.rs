@@ -13,7 +13,6 @@
 //! - A script that exceeds a limit fails, even if it catches the error.
 
 mod binary;
-mod commands;
 mod context;
 mod functions;
 mod json;
@@ -33,29 +32,25 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use gridkv_cluster::model::token::database::name_of;
 use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
 
-use self::commands::CommandRunner;
-use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_EXCEEDED};
-pub(super) use self::functions::registered_functions;
+use self::context::GARBAGE_BYTES_MAX;
+pub(crate) use self::context::{Context, MEMORY_EXCEEDED};
+pub(crate) use self::functions::registered_functions;
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
 use self::runner::Runner;
 use self::server::HOST;
-use self::source::{ScriptFlags, split_shebang};
+pub(crate) use self::source::ScriptFlags;
+use self::source::split_shebang;
 use self::stack::Stack;
 use self::values::ReplyWriter;
-use super::cache::digest;
-use super::{Program, Result};
 use crate::account::WorkBudget;
-use crate::commands::databases::is_anchor;
 use crate::coroutine;
 use crate::error::Error;
-use crate::exec::scope::TxnScope;
+use crate::exec::script::{Program, digest};
 use crate::exec::text;
-use crate::exec::transaction::Args;
 use crate::resp::Reply;
-use crate::resp::failure::Failure;
+use crate::resp::failure::{Failure, Result};
 use crate::shard::view::task_reads::Link;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
@@ -67,6 +62,36 @@ thread_local! {
     /// The idle interpreters of this core.
     #[expect(clippy::vec_box, reason = "each script moves one out and back")]
     static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Executes the commands that a script calls.
+pub(crate) trait Host {
+    /// Runs a command, and replaces `out` with its reply. Fails if the script must stop.
+    fn call(&mut self, args: &[&[u8]], context: &Context, out: &mut Vec<u8>) -> mlua::Result<()>;
+
+    /// Returns true if the user may send a command. Fails if the command is unknown or has the
+    /// wrong number of arguments.
+    fn is_permitted(&self, args: &[&[u8]]) -> Result<bool>;
+}
+
+/// A program whose flags have been parsed, and whose length is within the limit.
+pub(crate) struct Script<'a> {
+    program: Program<'a>,
+    /// The source without its shebang.
+    source: &'a [u8],
+    pub(crate) flags: ScriptFlags,
+}
+
+impl<'a> Script<'a> {
+    /// Fails with the error reply for an invalid shebang, or a source that is too long.
+    pub(crate) fn new(program: Program<'a>, budget: &WorkBudget) -> Result<Self> {
+        let (flags, source) = match program {
+            Program::Script(script) => split_shebang(script)?,
+            Program::Function { flags, source, .. } => (ScriptFlags::of_function(flags), source),
+        };
+        source::check_len(source, budget.limits().get().bytes).map_err(Failure::limit)?;
+        Ok(Self { program, source, flags })
+    }
 }
 
 /// The kind of a source text, which determines its environment.
@@ -236,29 +261,21 @@ fn with_lua<T>(
 ///
 /// Returns the error reply for an invalid shebang, a syntax error, or a script that is too long.
 pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
-    let (_, source) = split_shebang(script)?;
-    source::check_len(source, budget.limits().get().bytes).map_err(Failure::limit)?;
+    let Script { source, .. } = Script::new(Program::Script(script), budget)?;
     with_lua(budget, None, |interpreter| interpreter.compile(Kind::Script, source).map(drop))
 }
 
-/// Runs a script. Its only lasting effects are its writes and its reply or error.
-pub(super) fn run(
-    scope: &mut TxnScope<'_>,
-    program: Program<'_>,
-    keys: &[&[u8]],
-    arguments: &[&[u8]],
+/// Runs a script whose `inputs` are `KEYS` and `ARGV`. Its only lasting effects are its calls to `host`,
+/// and its reply or error, which is the inner result. `link` is that of the running task, if any.
+pub(crate) fn run(
+    Script { program, source, .. }: Script<'_>,
+    inputs: [&[&[u8]]; 2],
+    budget: &WorkBudget,
+    link: Option<&Rc<Link>>,
+    host: &mut dyn Host,
     reply: &mut Reply<'_>,
-) -> Result {
-    let (flags, source) = match program {
-        Program::Script(script) => split_shebang(script)?,
-        Program::Function { flags, source, .. } => (ScriptFlags::of_function(flags), source),
-    };
-    source::check_len(source, scope.budget().limits().get().bytes).map_err(Failure::limit)?;
-    let (budget, link) = (scope.budget().clone(), scope.view.task_link().cloned());
-    let mut commands = CommandRunner::new(scope, keys, flags);
-    let names: Args<'_> =
-        keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
-    let result = with_lua(&budget, link.as_ref(), |interpreter| {
+) -> Result<Result> {
+    let result = with_lua(budget, link, |interpreter| {
         let function = match program {
             Program::Script(_) => interpreter.compile(Kind::Script, source)?,
             Program::Function { name, .. } => interpreter.bind_function(source, name)?,
@@ -269,8 +286,7 @@ pub(super) fn run(
             let result = stack.top();
             ReplyWriter { stack, reply, context }.write(result, 0)
         };
-        let raised =
-            HOST.set(&mut commands, || runner.call(&function, context, [&names, arguments], write));
+        let raised = HOST.set(host, || runner.call(&function, context, inputs, write));
         let Some(error) = raised? else { return Ok(Ok(())) };
         let line = runner.take_error_line()?;
         // The error handler needs a little memory too.
@@ -284,12 +300,9 @@ pub(super) fn run(
         } else {
             raised_failure(program, &error, line).map(Err)
         }
-    });
-    if result == Err(Error::Busy.into()) {
-        commands.scope.view.suspend();
-    }
-    match result? {
-        Err(failure) if failure == Failure::limit(MEMORY_EXCEEDED) => Err(out_of_memory(&budget)),
+    })?;
+    Ok(match result {
+        Err(failure) if failure == Failure::limit(MEMORY_EXCEEDED) => Err(out_of_memory(budget)),
         result => result,
-    }
+    })
 }

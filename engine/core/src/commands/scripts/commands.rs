@@ -3,24 +3,46 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::model::token::database::{Database, name_of};
 
-use super::context::{Context, MEMORY_EXCEEDED};
-use super::source::ScriptFlags;
-use crate::commands::databases::{parse_database, qualify};
+use crate::commands::databases::{is_anchor, parse_database, qualify};
 use crate::commands::table::lookup;
 use crate::commands::wait::WaitRequest;
 use crate::commands::{listing, monitor};
+use crate::error::Error;
 use crate::exec::job::Access;
 use crate::exec::scope::{TxnScope, run_request};
+use crate::exec::script::Program;
 use crate::exec::transaction::Args;
 use crate::exec::{Command, Flag, Run};
+use crate::lua::{self, Context, Host, MEMORY_EXCEEDED, Script, ScriptFlags};
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::Role;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
 const LINEAR_SEARCH_MAX: usize = 32;
+
+/// Runs a script. Its only lasting effects are its writes and its reply or error.
+pub(super) fn run(
+    scope: &mut TxnScope<'_>,
+    program: Program<'_>,
+    keys: &[&[u8]],
+    arguments: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let script = Script::new(program, scope.budget())?;
+    let (budget, link) = (scope.budget().clone(), scope.view.task_link().cloned());
+    let mut commands = CommandRunner::new(scope, keys, script.flags);
+    let names: Args<'_> =
+        keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
+    let result =
+        lua::run(script, [&names, arguments], &budget, link.as_ref(), &mut commands, reply);
+    if result == Err(Error::Busy.into()) {
+        commands.scope.view.suspend();
+    }
+    result?
+}
 
 /// The keys that a script has declared.
 struct DeclaredKeys<'a, K: ?Sized> {
@@ -41,8 +63,8 @@ impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
 }
 
 /// Executes the commands of one script run.
-pub(super) struct CommandRunner<'a, 's> {
-    pub(super) scope: &'a mut TxnScope<'s>,
+struct CommandRunner<'a, 's> {
+    scope: &'a mut TxnScope<'s>,
     keys: DeclaredKeys<'a, [u8]>,
     database: Database,
     flags: ScriptFlags,
@@ -53,22 +75,8 @@ pub(super) struct CommandRunner<'a, 's> {
     key_buffer: Vec<u8>,
 }
 
-/// The interface of [`CommandRunner`] for the interpreter, without its lifetimes.
-pub(super) trait Host {
-    /// Runs a command, and replaces `out` with its reply. Fails if the script must stop.
-    fn call(&mut self, args: &[&[u8]], context: &Context, out: &mut Vec<u8>) -> mlua::Result<()>;
-
-    /// Returns true if the user may send a command. Fails if the command is unknown or has the
-    /// wrong number of arguments.
-    fn is_permitted(&self, args: &[&[u8]]) -> Result<bool>;
-}
-
 impl<'a, 's> CommandRunner<'a, 's> {
-    pub(super) fn new(
-        scope: &'a mut TxnScope<'s>,
-        keys: &'a [&'a [u8]],
-        flags: ScriptFlags,
-    ) -> Self {
+    fn new(scope: &'a mut TxnScope<'s>, keys: &'a [&'a [u8]], flags: ScriptFlags) -> Self {
         let database = keys.first().map_or(Database::ZERO, |key| Database::of(key));
         let keys = DeclaredKeys { keys, sorted: None };
 

@@ -8,12 +8,12 @@ use mlua::{Error, Function, Lua, Result, Table};
 use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
-use super::commands::Host;
+use super::Host;
 use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar};
 use super::stack::{self, Item, Stack};
 use super::values::{push_reply, push_tagged};
-use crate::commands::scripts::cache::digest;
+use crate::exec::script::digest;
 use crate::exec::{REDIS_VERSION, text};
 use crate::resp::Protocol;
 use crate::resp::reply::write_double;

@@ -18,7 +18,7 @@ use crate::shard::view::task_reads::Link;
 /// Amount of garbage in bytes beyond which it is collected after a script.
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 
-pub(super) const MEMORY_EXCEEDED: &str = "the script needs too much memory";
+pub(crate) const MEMORY_EXCEEDED: &str = "the script needs too much memory";
 const TIME_EXCEEDED: &str =
     "the script exceeded its time limit and was rolled back (script_timeout)";
 
@@ -41,7 +41,7 @@ struct Pace {
     deadline: Option<Duration>,
 }
 
-pub(super) struct Context {
+pub(crate) struct Context {
     pace: RefCell<Pace>,
     /// The name of the running function. Empty for a script.
     function: RefCell<Vec<u8>>,
@@ -53,7 +53,7 @@ pub(super) struct Context {
     /// catches the error.
     limit_error: Cell<Option<&'static str>>,
     /// The protocol of the replies that the script receives (`redis.setresp`).
-    pub(super) protocol: Cell<Protocol>,
+    pub(crate) protocol: Cell<Protocol>,
     /// The state of `math.random` after `math.randomseed`.
     pub(super) random_state: Cell<Option<u64>>,
     /// The number of scripts started so far.
@@ -133,7 +133,7 @@ impl Context {
     }
 
     /// Ends an inline attempt, even if the script catches the error.
-    pub(super) fn suspend(&self) -> Error {
+    pub(crate) fn suspend(&self) -> Error {
         self.abort(SUSPENDED)
     }
 
@@ -151,7 +151,7 @@ impl Context {
 
     /// Aborts the script: every later [`Context::check`] fails.
     #[cold]
-    pub(super) fn abort(&self, error: &'static str) -> Error {
+    pub(crate) fn abort(&self, error: &'static str) -> Error {
         self.limit_error.set(self.limit_error.get().or(Some(error)));
         Error::runtime(error)
     }
@@ -217,7 +217,7 @@ impl Context {
 
     /// Fails if the script's task has exceeded the time limit, or must stop.
     #[inline]
-    pub(super) fn check_cpu_time(&self) -> Result<()> {
+    pub(crate) fn check_cpu_time(&self) -> Result<()> {
         let Pace { budget, task: Some((link, started_at)), long, .. } =
             &mut *self.pace.borrow_mut()
         else {

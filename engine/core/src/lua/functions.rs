@@ -7,7 +7,7 @@ use mlua::{LuaString, Table, Value};
 use super::native::error_message;
 use super::{Kind, Result, in_valkey_terms, source, with_lua};
 use crate::account::WorkBudget;
-use crate::commands::scripts::functions::{FLAG_NAMES, Function};
+use crate::exec::script::{FLAG_NAMES, Function};
 use crate::exec::text;
 use crate::resp::failure::Failure;
 
@@ -15,10 +15,7 @@ use crate::resp::failure::Failure;
 const LOAD_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Runs the top-level code of a library, without pausing.
-pub(in crate::commands::scripts) fn registered_functions(
-    budget: &WorkBudget,
-    source: &[u8],
-) -> Result<Vec<Function>> {
+pub(crate) fn registered_functions(budget: &WorkBudget, source: &[u8]) -> Result<Vec<Function>> {
     source::check_len(source, budget.limits().get().bytes).map_err(Failure::limit)?;
     let failure = |phase: &str, message: String| {
         Ok(Err(Failure::text(format!("ERR Error {phase}: {message}"))))
