@@ -18,9 +18,9 @@
 //! - [`machine`]: the core, its queues, and forwarding to other cores
 //! - [`replication`]: drives the protocols of `gridkv-cluster`
 //! - [`transaction`]: locks, and commits over several shards
-//! - [`commands`]: the command table and its handlers, scripts, permissions, and the operations of the
-//!   embedded API
-//! - `lua`: the script runtime; `rdb`: the codec of `DUMP` and of Redis dump files
+//! - [`commands`]: the command table and its handlers, and the operations of the embedded API
+//! - `lua`: the script runtime; `acl`: users and access rules;
+//!   `rdb`: the codec of `DUMP` and of Redis dump files
 //! - [`exec`]: the request loop, and suspension
 //! - [`types`]: hashes, lists, sets, sorted sets and streams; [`scan`]: incremental key scans
 //! - [`shard`]: the stores, and the view that a request has of them
@@ -35,6 +35,8 @@
 )]
 
 pub mod account;
+#[cfg(feature = "commands")]
+pub mod acl;
 pub mod clock;
 pub mod commands;
 #[expect(unsafe_code, reason = "lets any function pause the running coroutine")]

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use gridkv_core::commands::acl::denied::Reason;
+use gridkv_core::acl::denied::Reason;
 use gridkv_core::error::Error;
 
 use super::commands::reports::latency::request_stats;

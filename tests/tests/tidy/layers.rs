@@ -44,7 +44,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "replication",
             "transaction",
             "commands",
-            "lua rdb",
+            "acl lua rdb",
             "exec",
             "scan types",
             "shard",

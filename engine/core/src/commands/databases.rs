@@ -6,23 +6,18 @@
 //! [`name_of`] to translate keys back.
 
 use gridkv_cluster::model::token::database::{Database, NAMELESS_KEY, is_reserved, name_of};
-use gridkv_cluster::model::token::hidden;
 use smallvec::SmallVec;
 
 use super::table::lookup;
 use crate::KEY_BYTES_MAX;
 use crate::error::Error;
+use crate::exec::key_use::ANCHOR;
+pub use crate::exec::key_use::is_anchor;
 use crate::exec::{Command, Flag, Run, integer, is_keyword};
 use crate::resp::failure::{Failure, Result};
 
-const ANCHOR: &[u8] = hidden::PREFIX;
 /// Reserved in advance, because growing a buffer costs more than copying a key.
 const TYPICAL_KEY_BYTES: usize = 64;
-
-/// Returns true if `key` only identifies the database of a script.
-pub fn is_anchor(key: &[u8]) -> bool {
-    name_of(key) == ANCHOR || key == NAMELESS_KEY
-}
 
 /// Returns the anchor of a database.
 pub(crate) fn anchor(database: Database) -> Vec<u8> {

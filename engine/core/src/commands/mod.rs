@@ -1,7 +1,5 @@
-//! The commands: their handlers and their [`table`], permissions, scripts and Redis file formats.
+//! The commands: their handlers and their [`table`].
 
-#[cfg(feature = "commands")]
-pub mod acl;
 #[cfg(feature = "commands")]
 pub mod aof;
 #[cfg(feature = "commands")]

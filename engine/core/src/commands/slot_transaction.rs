@@ -13,8 +13,9 @@ use std::borrow::Cow;
 
 use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
-use super::acl::User;
+use super::table::RULE_NAMES;
 use super::table::lookup;
+use crate::acl::User;
 use crate::error::Error;
 use crate::exec::job::Access;
 use crate::exec::requests::{Grouping, Request, run_requests};
@@ -127,7 +128,7 @@ fn parse_watch(key: &[u8], arg: &[u8]) -> Option<Watch> {
 fn take_user(args: &mut &[&[u8]]) -> Result<Option<User>> {
     let [PERMISSIONS, name, rules, rest @ ..] = *args else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
-    let user = User::with_permissions(&text(name), rules);
+    let user = User::with_permissions(&text(name), rules, &RULE_NAMES);
     *args = rest;
     user.map(Some).map_err(|_| Failure::Syntax)
 }

@@ -2,11 +2,22 @@
 //!
 //! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
+use gridkv_cluster::model::token::database::{NAMELESS_KEY, name_of};
+use gridkv_cluster::model::token::hidden;
+
 use gridkv_cluster::wire::pubsub::TopicKind;
 
 use super::effects::Effects;
 use super::{Command, Flag, KeySearch, KeySpec, Run};
 use crate::replies::Gather;
+
+/// The name of the key that stands for the database of a script without keys.
+pub(crate) const ANCHOR: &[u8] = hidden::PREFIX;
+
+/// Returns true if `key` only identifies the database of a script.
+pub fn is_anchor(key: &[u8]) -> bool {
+    name_of(key) == ANCHOR || key == NAMELESS_KEY
+}
 
 /// How a command accesses one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

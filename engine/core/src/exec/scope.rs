@@ -30,7 +30,7 @@ pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>);
 
     /// Returns true if this request may read any key, as the patterns of `SORT` do.
-    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool;
+    fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool;
 }
 
 /// The keys that a request may use although they are not among its arguments.
@@ -163,8 +163,8 @@ impl<'s> TxnScope<'s> {
         self.size_error(replies.len().max(self.published.len()))
     }
 
-    pub(crate) fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
-        self.permissions.is_none_or(|it| it.may_read_all_keys(args))
+    pub(crate) fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|it| it.may_read_all_keys(command, args))
     }
 
     pub(crate) fn now(&self) -> gridkv_cluster::WallTime {

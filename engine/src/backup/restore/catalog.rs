@@ -8,7 +8,7 @@
 use std::ffi::OsString;
 
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
-use gridkv_core::commands::acl::DEFAULT_USER;
+use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::rdb::dump_libraries;
 use gridkv_storage::directory::{FUNCTIONS, MEMBER_CATALOG, RESTORED_USERS, SnapshotFiles};
 

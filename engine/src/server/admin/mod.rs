@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use gridkv_core::commands::acl::denied::{Denial, Reason};
+use gridkv_core::acl::denied::{Denial, Reason};
 use percent_encoding::percent_decode_str;
 
 use self::access::{Rejection, authorize};

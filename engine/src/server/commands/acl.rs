@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::catalog::{Catalog, Kind};
-use gridkv_core::commands::acl::DEFAULT_USER;
-use gridkv_core::commands::acl::denied::Reason;
-use gridkv_core::commands::acl::rules::{Selector, matching_commands};
+use gridkv_core::acl::DEFAULT_USER;
+use gridkv_core::acl::denied::Reason;
+use gridkv_core::acl::rules::Selector;
+use gridkv_core::commands::table::RULE_NAMES;
 use gridkv_core::commands::table::{all, lookup, resolve};
 use gridkv_core::exec::{Command, Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
@@ -116,7 +117,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
         }
         [category] => {
             let category = text(category).to_ascii_lowercase();
-            let matching = matching_commands(&format!("@{category}"));
+            let matching = RULE_NAMES.matching(&format!("@{category}"));
             if matching.is_empty() {
                 return Err(Failure::text(format!("ERR Unknown category '{category}'")));
             }

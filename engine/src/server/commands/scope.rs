@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::ClientAccounts;
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 
 use super::cluster::mode::Expectation;
 use super::transactions::Watches;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::acl::DEFAULT_USER;
-use gridkv_core::commands::acl::denied::Denial;
+use gridkv_core::acl::DEFAULT_USER;
+use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::exec::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;

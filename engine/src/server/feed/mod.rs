@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::events::EventFlags;

@@ -14,7 +14,7 @@ use std::io::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::commands::databases::{parse_database, unqualify};
 use gridkv_core::commands::monitor::describe;
 use gridkv_core::commands::table::lookup;

@@ -3,7 +3,7 @@
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::acl::denied::Denial;
+use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::databases::{anchor_in_zero, qualify};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::unsupported::data_type_of;

@@ -9,7 +9,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::account::ClientAccounts;
-use gridkv_core::commands::acl::{DEFAULT_USER, User};
+use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::exec::Command;
 use gridkv_core::resp::Protocol;
 

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use gridkv_core::commands::acl::User;
-use gridkv_core::commands::acl::denied::{Denial, Reason};
+use gridkv_core::acl::User;
+use gridkv_core::acl::denied::{Denial, Reason};
 
 const ENTRY_COUNT_MAX: usize = 128;
 
@@ -152,7 +152,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_core::commands::acl::denied::OBJECT_BYTES_MAX;
+    use gridkv_core::acl::denied::OBJECT_BYTES_MAX;
 
     use super::*;
 

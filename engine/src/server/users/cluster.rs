@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gridkv_cluster::catalog::Entry;
-use gridkv_core::commands::acl::{DEFAULT_USER, User};
+use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::exec::text;
 
 use super::{Table, Users, edit, with_default};

@@ -14,8 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use gridkv_core::commands::acl::rules::{Selector, has_whitespace, join_selectors};
-use gridkv_core::commands::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
+use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
+use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
+use gridkv_core::commands::table::RULE_NAMES;
 use gridkv_core::exec::text;
 use gridkv_storage::atomic_file::{Access, replace};
 
@@ -99,7 +100,8 @@ fn configured_digest(password: &str) -> Option<PasswordDigest> {
 /// Valkey.
 fn warn_unsupported_rules<'u>(users: impl Iterator<Item = &'u User>) {
     let selectors = users.flat_map(|user| user.selectors.iter().chain([&user.root]));
-    let names: BTreeSet<&str> = selectors.flat_map(Selector::unsupported_names).collect();
+    let names: BTreeSet<&str> =
+        selectors.flat_map(|it| it.unsupported_names(&RULE_NAMES)).collect();
     if !names.is_empty() {
         tracing::warn!(?names, "ACL rules have no effect: GridKV has no such commands");
     }
@@ -247,7 +249,7 @@ fn edit(current: Option<&Arc<User>>, name: &str, rules: &[&str]) -> Result<User,
     }
     let mut user = current.map_or_else(|| User::new(name), |user| User::clone(user));
     for rule in &join_selectors(rules.iter().copied())? {
-        user.apply(rule)
+        user.apply(rule, &RULE_NAMES)
             .map_err(|problem| format!("Error in ACL SETUSER modifier '{rule}': {problem}"))?;
     }
     warn_unsupported_rules([&user].into_iter());
@@ -272,7 +274,8 @@ fn read_acl_file(file: &Path) -> Result<Table, String> {
         let name = tokens.next().ok_or_else(|| line_error("expected a user name"))?;
         let mut user = User::new(name);
         for rule in &join_selectors(tokens).map_err(|problem| line_error(&problem))? {
-            user.apply(rule).map_err(|problem| line_error(&format!("{rule}: {problem}")))?;
+            user.apply(rule, &RULE_NAMES)
+                .map_err(|problem| line_error(&format!("{rule}: {problem}")))?;
         }
         if users.insert(name.to_owned(), user).is_some() {
             return Err(line_error(&format!("duplicate user {name}")));

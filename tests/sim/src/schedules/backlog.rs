@@ -10,7 +10,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::commands::{databases, slot_transaction, table};
 use gridkv_core::exec::transaction::{Args, Transaction};
 

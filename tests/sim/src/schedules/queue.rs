@@ -9,7 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now};
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::commands::blocking::{Action, BlockingCommand};
 use gridkv_core::commands::{slot_transaction, table};
 use gridkv_core::pubsub::directory::Directory;

@@ -3,7 +3,7 @@
 //! A retry is the same operation in the history. The properties therefore catch a retry that takes
 //! effect twice, or that returns anything other than the result of its single execution.
 
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::commands::slot_transaction::encode;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::exec::transaction::Transaction;

@@ -4,6 +4,7 @@ use gridkv_cluster::model::token::database::Database;
 
 use super::algebra::collector;
 use super::*;
+use crate::commands::table::lookup;
 use crate::error::Error;
 use crate::root::Kind;
 use crate::shard::view::task_reads::Usage;
@@ -38,10 +39,11 @@ impl<'a> Sort<'a> {
             is_alphabetic: false,
             is_sorted: true,
         };
+        let may_read_all_keys = || lookup(args).is_some_and(|it| scope.may_read_all_keys(it, args));
         let mut options = Options(&args[2..]);
         while let Some(option) = options.keyword() {
             let mut pattern = || match options.value()? {
-                pattern if !pattern.contains(&b'*') || scope.may_read_all_keys(args) => Ok(pattern),
+                pattern if !pattern.contains(&b'*') || may_read_all_keys() => Ok(pattern),
                 _ => Err(error(format!(
                     "{option} option of SORT denied due to insufficient ACL permissions."
                 ))),

@@ -26,6 +26,13 @@ pub static ALL: &[Command] = &{
     merge::<{ BASIC_COUNT + collections::ROWS.len() }>(&basic, collections::ROWS)
 };
 
+/// The commands that access rules can name.
+#[cfg(feature = "commands")]
+pub static RULE_NAMES: crate::acl::rules::RuleNames = crate::acl::rules::RuleNames {
+    commands: ALL,
+    is_unsupported: super::unsupported::is_unsupported,
+};
+
 /// Merges two sorted tables with `N` rows in total.
 const fn merge<const N: usize>(left: &[Command], right: &[Command]) -> [Command; N] {
     const fn precedes(left: &[u8], right: &[u8]) -> bool {

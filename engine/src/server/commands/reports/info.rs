@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::acl::denied::Reason;
+use gridkv_core::acl::denied::Reason;
 use gridkv_core::exec::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Coverage;

@@ -3,17 +3,36 @@
 
 use std::fmt;
 
-use gridkv_cluster::model::token::database::name_of;
+use gridkv_cluster::model::token::database::{Database, name_of};
 
 use super::denied::{Denial, Reason};
 use super::{PasswordDigest, User, password_digest};
-use crate::commands::databases::{is_anchor, parse_database};
-use crate::commands::table::{all, index_of};
-use crate::commands::unsupported::is_unsupported;
-use crate::exec::key_use::KeyUse;
-use crate::exec::{Command, Flag};
+use crate::exec::key_use::{KeyUse, is_anchor};
+use crate::exec::{Command, Flag, integer};
 use crate::glob;
 use crate::pubsub::TopicKind;
+
+/// The commands that rules can name.
+#[derive(Debug)]
+pub struct RuleNames {
+    /// The command table. Only its rows may be passed to [`User::check`].
+    pub commands: &'static [Command],
+    /// Returns true for a command or category that exists only in Redis or Valkey.
+    pub is_unsupported: fn(&str) -> bool,
+}
+
+impl RuleNames {
+    /// Returns the commands that `name` denotes: a command and its subcommands, or a category.
+    /// Takes linear time in the size of the table.
+    pub fn matching(&self, name: &str) -> Vec<&'static Command> {
+        let subcommand_prefix = format!("{name}|");
+        let is_selected = |command: &&Command| match name.strip_prefix('@') {
+            Some(_) => command.acl_categories().contains(&name),
+            None => command.name == name || command.name.starts_with(&subcommand_prefix),
+        };
+        self.commands.iter().filter(is_selected).collect()
+    }
+}
 
 /// A pattern for keys that a user may read or write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,19 +87,23 @@ impl fmt::Display for KeyRule {
 /// The commands that a user may send.
 #[derive(Clone, Debug)]
 pub(crate) struct CommandRules {
-    /// Indexed by position in the command table.
+    /// The command table, once a rule has named a part of it.
+    table: &'static [Command],
+    /// Indexed by position in `table`.
     allowed: Vec<bool>,
+    /// Applies while `allowed` is empty.
+    allows_all: bool,
     /// The rules that produced `allowed`, starting with the last `+@all` or `-@all`.
     rules: Vec<String>,
 }
 
 impl CommandRules {
     pub(crate) fn none() -> Self {
-        Self { allowed: vec![false; all().len()], rules: vec!["-@all".to_owned()] }
+        Self { table: &[], allowed: Vec::new(), allows_all: false, rules: vec!["-@all".to_owned()] }
     }
 
     pub(crate) fn all() -> Self {
-        Self { allowed: vec![true; all().len()], rules: vec!["+@all".to_owned()] }
+        Self { table: &[], allowed: Vec::new(), allows_all: true, rules: vec!["+@all".to_owned()] }
     }
 
     #[inline]
@@ -89,30 +112,49 @@ impl CommandRules {
     }
 
     pub(crate) fn allows(&self, command: &Command) -> bool {
-        self.allowed[index_of(command)]
+        if self.allowed.is_empty() { self.allows_all } else { self.allowed[self.index_of(command)] }
+    }
+
+    fn index_of(&self, command: &Command) -> usize {
+        (std::ptr::from_ref(command).addr() - self.table.as_ptr().addr()) / size_of::<Command>()
+    }
+
+    /// Returns true if `SELECT` is allowed for the database with this number.
+    pub(crate) fn allows_database(&self, number: &[u8]) -> bool {
+        let select = self.table.binary_search_by_key(&"select", |command| command.name);
+        select.map_or(self.allows_all, |index| self.allowed[index]) || self.names_database(number)
+    }
+
+    /// Returns true if there is a rule such as `+select|3` for this number.
+    fn names_database(&self, number: &[u8]) -> bool {
+        let mut numbers = self.rules.iter().filter_map(|rule| rule.strip_prefix("+select|"));
+        numbers.any(|it| it.as_bytes() == number)
     }
 
     /// Returns true for a `SELECT` that a rule such as `+select|3` allows.
     fn allows_select(&self, command: &Command, args: &[&[u8]]) -> bool {
-        let mut numbers = self.rules.iter().filter_map(|rule| rule.strip_prefix("+select|"));
-        command.has(Flag::Selects) && numbers.any(|it| args.get(1) == Some(&it.as_bytes()))
+        command.has(Flag::Selects) && args.get(1).is_some_and(|it| self.names_database(it))
     }
 
     /// Allows or denies the command or `@category` called `name`.
-    fn apply(&mut self, is_allowed: bool, name: &str) -> Result<(), String> {
+    fn apply(&mut self, is_allowed: bool, name: &str, names: &RuleNames) -> Result<(), String> {
         let name = name.to_ascii_lowercase();
         if name == "@all" {
             *self = if is_allowed { Self::all() } else { Self::none() };
             return Ok(());
         }
-        let selected = matching_commands(&name);
+        let selected = names.matching(&name);
         let number = name.strip_prefix("select|").filter(|_| is_allowed);
-        let is_database = number.is_some_and(|it| parse_database(it.as_bytes()).is_ok());
-        if selected.is_empty() && !is_database && !is_unsupported(&name) {
+        let is_database =
+            number.is_some_and(|it| integer(it.as_bytes()).ok().and_then(Database::new).is_some());
+        if selected.is_empty() && !is_database && !(names.is_unsupported)(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
         }
+        self.table = names.commands;
+        self.allowed.resize(self.table.len(), self.allows_all);
         for command in selected {
-            self.allowed[index_of(command)] = is_allowed;
+            let index = self.index_of(command);
+            self.allowed[index] = is_allowed;
             if command.has(Flag::Selects) {
                 self.rules.retain(|rule| !rule.starts_with("+select|"));
             }
@@ -128,16 +170,6 @@ impl fmt::Display for CommandRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.rules.join(" "))
     }
-}
-
-/// Returns the commands that `name` denotes: a command and its subcommands, or a category.
-pub fn matching_commands(name: &str) -> Vec<&'static Command> {
-    let subcommand_prefix = format!("{name}|");
-    let is_selected = |command: &&Command| match name.strip_prefix('@') {
-        Some(_) => command.acl_categories().contains(&name),
-        None => command.name == name || command.name.starts_with(&subcommand_prefix),
-    };
-    all().iter().filter(is_selected).collect()
 }
 
 /// Returns true if `text` contains a NUL or a byte that separates words in an ACL file.
@@ -246,11 +278,15 @@ impl Selector {
     }
 
     /// Returns the commands and categories in the rules that exist only in Redis or Valkey.
-    pub fn unsupported_names(&self) -> impl Iterator<Item = &str> {
-        self.commands.rules.iter().map(|rule| &rule[1..]).filter(|name| is_unsupported(name))
+    pub fn unsupported_names(&self, names: &RuleNames) -> impl Iterator<Item = &str> {
+        self.commands
+            .rules
+            .iter()
+            .map(|rule| &rule[1..])
+            .filter(|name| (names.is_unsupported)(name))
     }
 
-    fn apply(&mut self, rule: &str) -> Result<(), String> {
+    fn apply(&mut self, rule: &str, names: &RuleNames) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "allkeys" => self.keys = vec![KeyRule::all()],
             "resetkeys" => self.keys.clear(),
@@ -260,20 +296,20 @@ impl Selector {
             "resetchannels" => self.channels.clear(),
             // There are no rules for single databases.
             "alldbs" => {}
-            _ => return self.apply_prefixed(rule),
+            _ => return self.apply_prefixed(rule, names),
         }
         Ok(())
     }
 
     /// Applies a command, key or channel rule, which starts with `+`, `-`, `~`, `%` or `&`.
-    fn apply_prefixed(&mut self, rule: &str) -> Result<(), String> {
+    fn apply_prefixed(&mut self, rule: &str, names: &RuleNames) -> Result<(), String> {
         let (prefix, rest) = split_prefix(rule)?;
         // Patterns are written to the ACL file unquoted.
         if matches!(prefix, '&' | '~' | '%') && has_whitespace(rest) {
             return Err(syntax_error());
         }
         match prefix {
-            '+' | '-' => return self.commands.apply(prefix == '+', rest),
+            '+' | '-' => return self.commands.apply(prefix == '+', rest, names),
             '&' if self.has_all_channels() => {
                 let message = "Adding a pattern after the * pattern (or the 'allchannels' flag) is \
                     not valid and does not have any effect. Try 'resetchannels' to start with an \
@@ -307,7 +343,7 @@ impl fmt::Display for Selector {
 
 impl User {
     /// Applies a rule to the user. Fails with the reason if the rule is invalid.
-    pub fn apply(&mut self, rule: &str) -> Result<(), String> {
+    pub fn apply(&mut self, rule: &str, names: &RuleNames) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_enabled = true,
             "off" => self.is_enabled = false,
@@ -319,7 +355,7 @@ impl User {
             "clearselectors" => self.selectors.clear(),
             "sanitize-payload" | "skip-sanitize-payload" => {}
             "reset" => *self = Self::new(&self.name),
-            _ => self.apply_prefixed(rule)?,
+            _ => self.apply_prefixed(rule, names)?,
         }
         self.is_unrestricted =
             self.root.commands.is_all() && self.root.keys.iter().any(KeyRule::is_all);
@@ -327,7 +363,7 @@ impl User {
     }
 
     /// Applies a rule that starts with a symbol, such as `>` or `(`.
-    fn apply_prefixed(&mut self, rule: &str) -> Result<(), String> {
+    fn apply_prefixed(&mut self, rule: &str, names: &RuleNames) -> Result<(), String> {
         let (prefix, rest) = split_prefix(rule)?;
         match prefix {
             '>' | '#' => {
@@ -351,11 +387,11 @@ impl User {
                     if rule.ends_with(')') {
                         return Err(syntax_error());
                     }
-                    selector.apply(rule)?;
+                    selector.apply(rule, names)?;
                 }
                 self.selectors.push(selector);
             }
-            _ => return self.root.apply(rule),
+            _ => return self.root.apply(rule, names),
         }
         Ok(())
     }

@@ -8,8 +8,7 @@ use gridkv_cluster::model::token::database::Database;
 use sha2::{Digest as _, Sha256};
 
 use self::denied::{Denial, Reason};
-use self::rules::{CommandRules, KeyRule, Selector, join_selectors};
-use crate::commands::table::lookup;
+use self::rules::{CommandRules, KeyRule, RuleNames, Selector, join_selectors};
 use crate::exec::scope::PermissionCheck;
 use crate::exec::{Command, key_use};
 use crate::pubsub::TopicKind;
@@ -55,9 +54,9 @@ fn to_hex(digest: &PasswordDigest) -> String {
 }
 
 impl PermissionCheck for User {
-    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
+    fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool {
         let mut readers = self.all_selectors().filter(|it| it.keys.iter().any(KeyRule::reads_all));
-        lookup(args).is_some_and(|command| readers.any(|it| it.check(command, args).is_ok()))
+        readers.any(|it| it.check(command, args).is_ok())
     }
 
     fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>) {
@@ -155,8 +154,8 @@ impl User {
 
     fn may_select(&self, database: usize) -> bool {
         let mut number = itoa::Buffer::new();
-        let args = [b"select", number.format(database).as_bytes()];
-        lookup(&args).is_some_and(|command| self.check(command, &args).is_ok())
+        let number = number.format(database).as_bytes();
+        self.all_selectors().any(|it| it.commands.allows_database(number))
     }
 
     /// Serializes the permissions as rules that [`User::with_permissions`] parses on another node.
@@ -166,9 +165,15 @@ impl User {
     }
 
     /// Reconstructs a user of another node. Fails if a rule is unknown to this version.
-    pub(crate) fn with_permissions(name: &str, permissions: &str) -> Result<Self, String> {
+    pub(crate) fn with_permissions(
+        name: &str,
+        permissions: &str,
+        names: &RuleNames,
+    ) -> Result<Self, String> {
         let mut user = Self::new(name);
-        join_selectors(permissions.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
+        join_selectors(permissions.split(' '))?
+            .iter()
+            .try_for_each(|rule| user.apply(rule, names))?;
         Ok(user)
     }
 
@@ -192,10 +197,10 @@ impl User {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::table::{all, lookup};
+    use crate::commands::table::{RULE_NAMES, all, lookup};
 
     fn user(rules: &str) -> User {
-        User::with_permissions("it", rules).unwrap()
+        User::with_permissions("it", rules, &RULE_NAMES).unwrap()
     }
 
     fn is_allowed(user: &User, request: &str) -> bool {
@@ -273,7 +278,7 @@ mod tests {
         assert!(user("on nopass ~* +@all").is_unrestricted());
         assert!(!user("on nopass ~* +@all -get").is_unrestricted());
         for invalid in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
-            assert!(User::new("it").apply(invalid).is_err(), "{invalid}");
+            assert!(User::new("it").apply(invalid, &RULE_NAMES).is_err(), "{invalid}");
         }
     }
 }
