@@ -84,10 +84,6 @@ pub mod config;
 #[cfg(doctest)]
 mod doctests;
 pub mod error;
-/// Public only for the `gridkv` binary.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod migration;
 #[cfg(feature = "node")]
 mod peers;
 mod runtime;

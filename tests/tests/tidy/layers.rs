@@ -9,7 +9,7 @@ use super::{code_lines, none, sources, without_tests};
 
 /// The layers of each package, from top to bottom. A module may import from later layers, but not
 /// from its own.
-const LAYERS: [(&str, &[&str]); 5] = [
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "cluster",
         &[
@@ -55,6 +55,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "clock coroutine error glob reply_to root wait",
         ],
     ),
+    ("engine/tools", &["migration", "aof cli"]),
     (
         "engine",
         &[
@@ -62,7 +63,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "server standalone",
             "peers",
             "api",
-            "backup migration",
+            "backup",
             "runtime",
             "telemetry",
             "config",

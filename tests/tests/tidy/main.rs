@@ -12,11 +12,12 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 11] = [
+const PACKAGES: [&str; 12] = [
     "bench",
     "cluster",
     "engine",
     "engine/core",
+    "engine/tools",
     "net",
     "storage",
     "tests",
@@ -46,12 +47,11 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 19] = [
+const FILE_PLACES: [&str; 18] = [
     "engine/src/config/memory.rs",
     "engine/src/bin/gridkv/cli/",
     "engine/src/runtime/identity_files.rs",
     "engine/src/backup/restore/",
-    "engine/src/migration/",
     "engine/src/peers/control/state_writer.rs",
     "engine/src/peers/auth/revoked_keys.rs",
     "engine/src/peers/catalog.rs",
@@ -141,7 +141,11 @@ fn packages_depend_only_downwards() {
         ("gridkv-net", vec!["gridkv-cluster"]),
         ("gridkv-storage", vec!["gridkv-cluster"]),
         ("gridkv-core", vec!["gridkv-cluster", "gridkv-storage"]),
-        ("gridkv", vec!["gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"]),
+        ("gridkv-tools", vec!["gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"]),
+        (
+            "gridkv",
+            vec!["gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage", "gridkv-tools"],
+        ),
         (
             "gridkv-bench",
             vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
@@ -291,6 +295,7 @@ fn unsafe_code_needs_a_reason_per_module() {
         ("cluster", "forbid"),
         ("engine", "deny"),
         ("engine/core", "deny"),
+        ("engine/tools", "forbid"),
         ("net", "deny"),
         ("storage", "deny"),
         ("tests", "forbid"),

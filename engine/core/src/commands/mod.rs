@@ -1,8 +1,6 @@
 //! The commands: their handlers and their [`table`].
 
 #[cfg(feature = "commands")]
-pub mod aof;
-#[cfg(feature = "commands")]
 pub mod bits;
 #[cfg(feature = "commands")]
 pub mod blocking;

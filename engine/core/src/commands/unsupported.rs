@@ -61,7 +61,7 @@ pub fn by_feature() -> Vec<(&'static str, Vec<String>)> {
 }
 
 /// Returns true if the command belongs to a module bundled with Redis 8. `name` must be lowercase.
-pub(crate) fn is_module_command(name: &str) -> bool {
+pub fn is_module_command(name: &str) -> bool {
     name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
 }
 

@@ -518,11 +518,7 @@ impl Command {
 
 /// Returns the positions of the option `name` of `SORT`, `GEORADIUS`, `XREAD` or `XREADGROUP`, whose
 /// options begin at `start`. The values of options are skipped, because they may look like options.
-pub(crate) fn option_positions(
-    args: &[&[u8]],
-    start: usize,
-    name: &str,
-) -> impl Iterator<Item = usize> {
+pub fn option_positions(args: &[&[u8]], start: usize, name: &str) -> impl Iterator<Item = usize> {
     let next = |at: &usize| {
         let arg = args.get(*at)?;
         let is_among = |names: &[&str]| names.iter().any(|name| is_keyword(arg, name));

@@ -25,8 +25,9 @@ pub struct KeyUse {
     /// The Redis flags: `RO`, `RW`, `OW` or `RM`, followed by the detail flags.
     pub flags: &'static [&'static str],
     /// True if the command can reveal information about the value.
-    pub(crate) reads: bool,
-    pub(crate) writes: bool,
+    pub reads: bool,
+    /// True if the command can change the key.
+    pub writes: bool,
 }
 
 impl KeyUse {

@@ -24,9 +24,9 @@ pub mod statistics;
 pub(crate) mod task;
 pub mod transaction;
 
+pub(crate) use self::command::Options;
 pub use self::command::parse_number;
 pub use self::command::{
     Command, Flag, KeyCall, KeyOp, KeySearch, KeySpec, REDIS_VERSION, ReplySink, Run, integer,
-    is_keyword, text,
+    is_keyword, option_positions, text,
 };
-pub(crate) use self::command::{Options, option_positions};

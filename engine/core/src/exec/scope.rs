@@ -279,6 +279,22 @@ pub(crate) fn commit_or_abort(
     result.or_else(|aborted| aborted)
 }
 
+/// Runs a request directly on `view`, without locks or a write set, and appends its RESP2 reply to
+/// `out`. It may use only the keys among `args`, which include the command name.
+///
+/// # Errors
+///
+/// Fails if the request would have to wait. An error of the command itself is a reply.
+pub fn run_alone(
+    command: &'static Command,
+    args: &[&[u8]],
+    view: &mut View,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    run_request(command, args, &mut TxnScope::new(view, Reach::None), Protocol::Resp2, out)
+        .map(drop)
+}
+
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
 /// Fails with [`Error::Busy`] if the transaction must be suspended, or if its task was cancelled.
 pub(crate) fn run_request(

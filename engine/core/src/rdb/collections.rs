@@ -69,7 +69,7 @@ pub fn read_value(view: &mut View, key: Key<'_>) -> Result<Option<(Value, Option
 }
 
 /// Replaces a key by `value`.
-pub(crate) fn store_value(
+pub fn store_value(
     view: &mut View,
     key: Key<'_>,
     value: &Value,
@@ -106,7 +106,7 @@ impl Contents {
     }
 
     /// Replaces the activity times of consumers that a replay, which has no clock, has left at zero.
-    pub(crate) fn touch_consumers(&mut self, time: WallTime) {
+    pub fn touch_consumers(&mut self, time: WallTime) {
         let consumers = self.stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
         for consumer in consumers.filter(|it| it.seen_at == 0) {
             consumer.seen_at = time.as_millis();

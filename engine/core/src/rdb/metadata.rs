@@ -138,7 +138,7 @@ impl SlotImports {
 
     /// Applies the arguments of Valkey's `CLUSTER SYNCSLOTS`. Returns the slots of a migration that
     /// has failed, whose keys are gone.
-    pub(crate) fn apply(&mut self, args: &[Vec<u8>]) -> io::Result<Vec<RangeInclusive<u16>>> {
+    pub fn apply(&mut self, args: &[Vec<u8>]) -> io::Result<Vec<RangeInclusive<u16>>> {
         let after =
             |name| args.iter().position(|it| is_keyword(it, name)).map(|at| &args[at + 1..]);
         let value = |name| after(name).and_then(<[_]>::first);

@@ -44,7 +44,7 @@ use crate::coroutine::{checkpoint, paced};
 use crate::root::Kind;
 use crate::types::hash::Fields;
 
-pub(crate) use self::collections::store_value;
+pub use self::collections::store_value;
 pub use self::collections::{Contents, read_value};
 pub use self::commands::Commands;
 pub use self::compare::{Difference, compare};
@@ -532,7 +532,7 @@ fn payload_checksum(bytes: &[u8]) -> u64 {
 
 /// Computes the checksum of a payload that has none. Redis sends such payloads during a slot
 /// migration, and logs them.
-pub(crate) fn complete_checksum(payload: &mut [u8]) {
+pub fn complete_checksum(payload: &mut [u8]) {
     if let Some((body, checksum @ [0, 0, 0, 0, 0, 0, 0, 0])) = payload.split_last_chunk_mut() {
         *checksum = payload_checksum(body).to_le_bytes();
     }

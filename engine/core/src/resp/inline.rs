@@ -14,7 +14,7 @@ use super::ProtocolError::{self, UnbalancedQuotes};
 
 /// Returns the words of a line, or `None` if its quotes are unbalanced. The line must be shorter
 /// than 2 GiB.
-pub(crate) fn split_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub fn split_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut args = Arguments::new();
     split_words(line, &mut args).ok()?;
     Some(args.iter(line).map(<[u8]>::to_vec).collect())

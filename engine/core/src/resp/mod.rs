@@ -18,7 +18,7 @@
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod header;
-pub(crate) mod inline;
+pub mod inline;
 
 pub mod arguments;
 pub mod client;

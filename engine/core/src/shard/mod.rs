@@ -148,7 +148,7 @@ impl std::fmt::Debug for Shard {
 
 impl ShardOptions {
     /// Creates the options of a shard that shares no state with other shards.
-    pub(crate) fn new(token_key: TokenKey, value_bytes_max: usize) -> Self {
+    pub fn new(token_key: TokenKey, value_bytes_max: usize) -> Self {
         Self {
             token_key,
             durability: Durability::Commit,

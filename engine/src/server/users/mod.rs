@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
+use gridkv_core::acl::rules::{has_whitespace, join_selectors};
 use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
 use gridkv_core::commands::table::RULE_NAMES;
 use gridkv_core::exec::text;

@@ -134,7 +134,7 @@ impl std::fmt::Debug for View {
 
 impl View {
     /// Creates a shard and its view.
-    pub(crate) fn new(
+    pub fn new(
         index: u16,
         shard_count: u16,
         storage: Box<dyn Storage>,

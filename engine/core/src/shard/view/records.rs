@@ -405,7 +405,8 @@ impl View {
         self.inspect(key, |shard, key| shard.replica.store().frequency(key.token))
     }
 
-    pub(crate) fn value_bytes_max(&self) -> usize {
+    /// Returns the maximum size of a value, in bytes.
+    pub fn value_bytes_max(&self) -> usize {
         self.value_bytes_max.min(self.budget.limits().get().value_bytes_max())
     }
 

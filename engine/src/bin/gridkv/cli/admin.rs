@@ -10,6 +10,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches};
 
 use super::connection::{NodeStream, open_stream, server_info};
+use super::node_flag;
 use super::tls::node_files;
 use super::{flag, required};
 
@@ -48,13 +49,6 @@ pub(super) fn connect(
         _ => return Err(format!("unknown scheme {scheme}://")),
     });
     Ok((user.unwrap_or("default"), open_stream(address, tls.as_ref(), timeout)?))
-}
-
-/// Returns the flag that selects the node of a subcommand.
-pub(super) fn node_flag() -> Arg {
-    let help = "the node's client address or unix:PATH; use tls://ADDR for TLS, or USER@ADDR with \
-                GRIDKV_PASSWORD set";
-    flag("node", "ADDR", help).aliases(["to", "from", "listen"]).default_value("127.0.0.1:7379")
 }
 
 /// Returns the flags of a subcommand that uses the admin port.

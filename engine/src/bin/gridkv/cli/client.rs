@@ -18,8 +18,9 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
-use super::admin::{connect, node_flag};
+use super::admin::connect;
 use super::connection::NodeStream;
+use super::node_flag;
 use super::{flag, optional, print_line, required};
 
 /// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.

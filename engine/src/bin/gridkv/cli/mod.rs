@@ -9,21 +9,22 @@ pub(crate) mod backup;
 mod check;
 mod client;
 pub(crate) mod config;
-mod connection;
 pub(crate) mod doctor;
 mod generated;
 mod keygen;
 mod members;
-mod migration;
 pub(crate) mod redis_options;
 mod status;
-mod tls;
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{ArgMatches, Command};
+use gridkv::config::Config;
 use gridkv_core::error::error_chain;
+use gridkv_tools::cli::{
+    connection, flag, format_bytes, node_flag, optional, print_line, required, switch, tls,
+};
+use gridkv_tools::migration;
 
 /// Returns the clap definitions of the subcommands.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
@@ -46,6 +47,7 @@ pub(crate) fn run(
     if let Err(error) = tls::configure(matches) {
         return Some(crate::fail(&error));
     }
+    migration::set_machine_memory(Config::machine_memory());
     let result = match name {
         "check" => return Some(check::run(matches)),
         "cli" => return Some(client::run(matches).unwrap_or_else(|error| crate::fail(&error))),
@@ -64,32 +66,4 @@ pub(crate) fn run(
         _ => return None,
     };
     Some(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS))
-}
-
-/// Defines a flag that takes a value.
-fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).value_name(value).help(help)
-}
-
-/// Defines a flag that takes no value.
-fn switch(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
-}
-
-fn optional<'a>(matches: &'a ArgMatches, name: &str) -> Option<&'a str> {
-    matches.get_one::<String>(name).map(String::as_str)
-}
-
-fn required<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
-    optional(matches, name).expect("clap enforces required arguments")
-}
-
-/// Prints one line to standard output. Errors are ignored, because they mean that the reader has
-/// gone away.
-fn print_line(line: &str) {
-    let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-fn format_bytes(bytes: u64) -> String {
-    bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }

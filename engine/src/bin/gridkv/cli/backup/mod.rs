@@ -2,5 +2,6 @@
 
 pub(crate) mod plan;
 pub(crate) mod restore;
+mod restore_live;
 pub(crate) mod snapshot;
 pub(crate) mod snapshots;

@@ -12,7 +12,7 @@ use gridkv::config::Config;
 use gridkv_cluster::topology::Member;
 use gridkv_storage::directory::RESTORED_USERS;
 
-use crate::cli::migration::restore_live;
+use super::restore_live;
 use crate::cli::{flag, format_bytes, optional, print_line, required, switch};
 
 pub(crate) fn command() -> Command {

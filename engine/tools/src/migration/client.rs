@@ -1,0 +1,303 @@
+//! Pipelined requests that survive the failure of a node.
+//!
+//! # Invariants
+//!
+//! - A write whose outcome is unknown does not overtake a later one. After such an outcome, nothing
+//!   is sent until the nodes have given up on the write. A writer waits for as long as its
+//!   connection is open, because a frozen node would apply the requests when it resumes.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use gridkv_core::resp::Value;
+
+use super::{Result, Stop, log, value_memory_bytes};
+use crate::cli::connection::{
+    Address, Connection, Failure, PATIENCE, info_field, is_transient, printable, request, text_of,
+};
+
+/// How long requests may fail transiently without any succeeding.
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The default `request_timeout` of a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reply to a request, or the text of an error that repeating it would not change.
+pub type Reply = Result<Value, String>;
+
+/// Connections to one of several equivalent servers, one for each database. A failed `SELECT` can
+/// therefore not misdirect a request.
+pub struct Client {
+    addresses: Vec<Address>,
+    connections: BTreeMap<u64, Connection>,
+    /// The name of a writer's connections.
+    name: Option<String>,
+    /// How long a write can stay in flight.
+    settle_time: Duration,
+    failing_since: Option<Instant>,
+    /// The number of times that the connections were lost.
+    pub(super) break_count: u64,
+    /// If the server has no keys in any of these databases after a broken connection, it has lost them.
+    pub(super) filled_databases: Vec<u64>,
+    /// The run ID of a writer's server, if a restart loses acknowledged writes.
+    pub(super) volatile_run: Option<String>,
+}
+
+impl Client {
+    /// Connects to the first reachable address.
+    pub fn connect(addresses: &[Address]) -> Result<Self> {
+        let mut client = Self {
+            addresses: addresses.to_vec(),
+            connections: BTreeMap::new(),
+            name: None,
+            settle_time: RETRY_INTERVAL,
+            failing_since: None,
+            break_count: 0,
+            filled_databases: Vec::new(),
+            volatile_run: None,
+        };
+        let mut result = client.open().and_then(|mut it| it.require(&[b"PING"]).map(drop));
+        for _ in 1..addresses.len() {
+            if let Err(Failure::Broken(_)) = result {
+                client.addresses.rotate_left(1);
+                result = client.open().map(drop);
+            }
+        }
+        Ok(result.map(|()| client)?)
+    }
+
+    /// Like [`Client::connect`], for a client that writes.
+    pub(super) fn connect_writer(addresses: &[Address], name: &str) -> Result<Self> {
+        let mut client = Self { name: Some(name.to_owned()), ..Self::connect(addresses)? };
+        let timeout =
+            client.setting("request-timeout")?.and_then(|it| humantime::parse_duration(&it).ok());
+        client.settle_time = timeout.unwrap_or(REQUEST_TIMEOUT).saturating_mul(2);
+        let is_durable = client.setting("appendfsync")?.is_some_and(|it| it == "always")
+            && client.setting("appendonly")?.is_some_and(|it| it == "yes");
+        if info_field(&client.info("cluster")?, "cluster_enabled") == Some("1") {
+            // A command that has been forwarded may run for that long.
+            let patience = client
+                .setting("quorum-timeout")?
+                .and_then(|it| humantime::parse_duration(&it).ok());
+            client.settle_time = client.settle_time.saturating_add(patience.unwrap_or_default());
+        } else if !is_durable {
+            client.volatile_run = info_field(&client.info("server")?, "run_id").map(str::to_owned);
+        }
+        Ok(client)
+    }
+
+    /// Like [`Client::connect_writer`], but waits for a server that is restarting.
+    pub(super) fn reconnect_writer(&mut self) -> Result {
+        (self.volatile_run, self.connections) = (None, BTreeMap::new());
+        self.info("server")?;
+        *self = Self::connect_writer(&self.addresses, self.name.as_deref().unwrap_or_default())?;
+        Ok(())
+    }
+
+    /// Returns the address of the server in use.
+    pub(super) fn address(&self) -> &Address {
+        &self.addresses[0]
+    }
+
+    /// Returns a value of `CONFIG GET`, or `None` without permission for that.
+    pub(super) fn setting(&mut self, name: &str) -> Result<Option<String>> {
+        let Ok(Value::Array(pair)) = self.call(0, &[b"CONFIG", b"GET", name.as_bytes()])? else {
+            return Ok(None);
+        };
+        Ok(pair.get(1).map(text_of))
+    }
+
+    /// Returns a section of `INFO`, which is empty without permission for that.
+    pub(super) fn info(&mut self, section: &str) -> Result<String> {
+        Ok(self.call(0, &[b"INFO", section.as_bytes()])?.as_ref().map(text_of).unwrap_or_default())
+    }
+
+    /// Returns true unless the server is known to be Redis or Valkey.
+    pub(super) fn is_gridkv(&mut self) -> Result<bool> {
+        let info = self.info("server")?;
+        if info.is_empty() {
+            let reply = self.call(0, &[b"GRIDKV", b"SCOPE"])?;
+            return Ok(!reply.is_err_and(|it| it.starts_with("ERR unknown command")));
+        }
+        Ok(info_field(&info, "gridkv_version").is_some())
+    }
+
+    /// Waits until the writes of a previous process with the same name can no longer take effect.
+    pub(super) fn await_predecessor(&mut self) -> Result {
+        let name = self.name.take();
+        let field = format!(" name={} ", name.as_deref().unwrap_or_default());
+        self.connections.clear();
+        while self.call(0, &[b"CLIENT", b"LIST"])?.is_ok_and(|it| text_of(&it).contains(&field)) {
+            sleep(RETRY_INTERVAL);
+        }
+        self.connections.clear();
+        self.name = name;
+        sleep(self.settle_time);
+        Ok(())
+    }
+
+    /// Sends one request that may be repeated.
+    pub fn call(&mut self, database: u64, args: &[&[u8]]) -> Result<Reply> {
+        Ok(self.repeat(database, &[&request(args)])?.remove(0))
+    }
+
+    /// Like [`Client::call`], but an error reply is a failure.
+    pub fn require(&mut self, database: u64, args: &[&[u8]]) -> Result<Value> {
+        let reply = self.call(database, args)?;
+        let name = printable(args[0]);
+        Ok(reply.map_err(|error| format!("{} refused {name}: {error}", self.address().endpoint))?)
+    }
+
+    /// Sends encoded requests until each has a reply. They must be idempotent and independent.
+    pub(super) fn repeat(&mut self, database: u64, requests: &[&[u8]]) -> Result<Vec<Reply>> {
+        let mut replies = vec![None; requests.len()];
+        loop {
+            let unanswered = requests.iter().zip(&mut replies).filter(|it| it.1.is_none());
+            let (requests, places): (Vec<&[u8]>, Vec<_>) =
+                unanswered.map(|it| (*it.0, it.1)).unzip();
+            if requests.is_empty() {
+                return Ok(replies.into_iter().flatten().collect());
+            }
+            let attempt = self.attempt(database, &requests)?;
+            places.into_iter().zip(attempt).for_each(|(place, reply)| *place = reply);
+        }
+    }
+
+    /// Sends encoded requests once. A request without a reply may or may not have been applied.
+    pub(super) fn attempt(
+        &mut self,
+        database: u64,
+        requests: &[&[u8]],
+    ) -> Result<Vec<Option<Reply>>> {
+        let mut connection = match self.take_connection(database)? {
+            Ok(connection) => connection,
+            Err(error) => return Ok(vec![Some(Err(error)); requests.len()]),
+        };
+        // A node that rejects a request by its size replies before it closes the connection.
+        let mut broken = connection.write(&requests.concat()).err().map(String::from);
+        let (mut replies, mut problem, mut is_unknown) = (Vec::new(), None, false);
+        while replies.len() < requests.len() {
+            replies.push(match connection.reply() {
+                Ok(Value::Error(text)) if is_transient(&text) => {
+                    is_unknown |= text.starts_with(b"UNKNOWN ");
+                    problem = Some(format!("{}: {}", connection.endpoint, printable(&text)));
+                    None
+                }
+                Ok(Value::Error(text)) => {
+                    if text.starts_with(b"ERR Protocol error") {
+                        broken = Some(format!("{}: {}", connection.endpoint, printable(&text)));
+                    }
+                    Some(Err(printable(&text)))
+                }
+                Ok(reply) => Some(Ok(reply)),
+                Err(Failure::Broken(problem)) => {
+                    broken.get_or_insert(problem);
+                    break;
+                }
+                Err(failure) => return Err(failure.into()),
+            });
+        }
+        is_unknown |= replies.len() < requests.len();
+        replies.resize(requests.len(), None);
+        if replies.iter().any(Option::is_some) {
+            self.failing_since = None;
+        }
+        if broken.is_some() {
+            self.on_break();
+        } else {
+            self.connections.insert(database, connection);
+        }
+        if let Some(problem) = broken.or(problem) {
+            self.back_off(&problem)?;
+            sleep(if is_unknown { self.settle_time } else { Duration::ZERO });
+        }
+        Ok(replies)
+    }
+
+    /// Changes to the next address.
+    pub(super) fn on_break(&mut self) {
+        self.connections.clear();
+        self.addresses.rotate_left(1);
+        self.break_count += 1;
+    }
+
+    /// Waits briefly after a transient failure, unless the outage has lasted too long.
+    fn back_off(&mut self, problem: &str) -> Result {
+        let since = self.failing_since.get_or_insert_with(|| {
+            log(&format!("retrying after: {problem}"));
+            Instant::now()
+        });
+        if since.elapsed() > OUTAGE_TIMEOUT {
+            return Err(
+                format!("no request has succeeded for {OUTAGE_TIMEOUT:?}: {problem}").into()
+            );
+        }
+        sleep(RETRY_INTERVAL);
+        Ok(())
+    }
+
+    fn open(&self) -> Result<Connection, Failure> {
+        let mut connection = Connection::open(self.address())?;
+        connection.reply_bytes_max = value_memory_bytes();
+        if let Some(name) = &self.name {
+            connection.call(&[b"CLIENT", b"SETNAME", name.as_bytes()])?;
+        }
+        Ok(connection)
+    }
+
+    fn is_same_run(&self, connection: &mut Connection) -> Result<bool, Failure> {
+        let Some(expected) = &self.volatile_run else { return Ok(true) };
+        Ok(info_field(&connection.info("server")?, "run_id") == Some(expected))
+    }
+
+    /// Returns the connection of a database, or the error with which `SELECT` was refused.
+    fn take_connection(&mut self, database: u64) -> Result<Result<Connection, String>> {
+        while !self.connections.contains_key(&database) {
+            let is_first = self.connections.is_empty();
+            let checked = if is_first { &self.filled_databases[..] } else { &[] };
+            let opened = self.open().and_then(|mut connection| {
+                let has_keys = (checked.is_empty() || may_have_keys(&mut connection, checked)?)
+                    && self.is_same_run(&mut connection)?;
+                let is_selected = database == 0 && checked.is_empty();
+                let select = [b"SELECT", database.to_string().as_bytes()].map(<[u8]>::to_vec);
+                let reply = if is_selected {
+                    Value::Null
+                } else {
+                    connection.call(&[&select[0], &select[1]])?
+                };
+                Ok((connection, has_keys, reply))
+            });
+            match opened {
+                Ok((_, false, _)) => {
+                    return Err(Stop::CopyAgain("the target has lost writes in a restart".into()));
+                }
+                Ok((.., Value::Error(text))) if is_transient(&text) => {
+                    self.back_off(&printable(&text))?;
+                }
+                Ok((.., Value::Error(text))) => return Ok(Err(printable(&text))),
+                Ok((mut connection, ..)) => {
+                    let patience = if self.name.is_some() { Duration::MAX } else { PATIENCE };
+                    connection.input.get_mut().patience = patience;
+                    self.connections.insert(database, connection);
+                }
+                Err(Failure::Broken(problem)) => {
+                    self.on_break();
+                    self.back_off(&problem)?;
+                }
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+        Ok(Ok(self.connections.remove(&database).expect("the loop has ended")))
+    }
+}
+
+fn may_have_keys(connection: &mut Connection, databases: &[u64]) -> Result<bool, Failure> {
+    for database in databases {
+        connection.require(&[b"SELECT", database.to_string().as_bytes()])?;
+        if connection.call(&[b"RANDOMKEY"])? != Value::Null {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

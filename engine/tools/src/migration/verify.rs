@@ -1,0 +1,379 @@
+//! `gridkv verify`: compares two live servers by value, expiry and consumer groups.
+//!
+//! Both are scanned. A key that differs is a *suspect*, because the target may only lag. It is read
+//! again until it matches, or until it has stayed the same on both sides for [`STABLE_TIME`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use clap::{Arg, ArgMatches, Command};
+use gridkv_cluster::ClientSlot;
+use gridkv_cluster::WallTime;
+use gridkv_core::rdb::{self, Difference, Libraries};
+use gridkv_core::resp::Value;
+use gridkv_core::types::hash::Fields;
+
+use super::client::{Client, RETRY_INTERVAL};
+use super::staging::is_staging_name;
+use super::topology::{self, Slots};
+use super::values::{Expiry, State, read_gridkv};
+use super::{
+    Progress, Result, database_flag, describe_key, mapping, node_addresses, now, source_address,
+    source_tls_flags,
+};
+use crate::aof::follow::{Key, Mapping};
+use crate::cli::connection::{Address, request};
+use crate::cli::{flag, print_line, required, switch};
+
+/// A difference is real if neither side has changed for this long.
+const STABLE_TIME: Duration = Duration::from_secs(3);
+/// The number of keys that are read together.
+const BATCH_KEYS_MAX: usize = 256;
+/// With more suspects than this, the scan waits for their verdicts.
+const SUSPECT_COUNT_MAX: usize = 200_000;
+/// The error of an expiry that was derived from a time to live, in milliseconds.
+const RELATIVE_EXPIRY_ERROR: u64 = 1_000;
+
+/// Returns the definition of the subcommand.
+pub fn command() -> Command {
+    let address = |name: &'static str, value, help| {
+        Arg::new(name).value_name(value).required(true).help(help)
+    };
+    let timeout = "how long after the scan to wait for keys that keep changing";
+    let strict = "also fails for delivery counts and idle consumers of streams, which Redis does not replicate";
+    Command::new("verify")
+        .about("compares the keys of two running servers, and names those that differ")
+        .arg(address(
+            "source",
+            "SOURCE",
+            "a Redis, Valkey or GridKV server, as for `gridkv import`",
+        ))
+        .arg(address("target", "TARGET", "another, with its password in GRIDKV_PASSWORD"))
+        .arg(database_flag())
+        .arg(
+            flag("timeout", "DURATION", timeout)
+                .value_parser(humantime::parse_duration)
+                .default_value("30s"),
+        )
+        .arg(switch("strict", strict))
+        .args(source_tls_flags())
+}
+
+/// Runs the subcommand. Fails with a message for the user.
+pub fn run(matches: &ArgMatches) -> Result<(), String> {
+    let mut verifier = Verifier {
+        source: Server::connect(&[source_address(required(matches, "source"), matches)?])?,
+        target: Server::connect(&node_addresses(required(matches, "target"))?)?,
+        mapping: mapping(matches)?,
+        timeout: matches.get_one("timeout").copied().unwrap_or_default(),
+        is_strict: matches.get_flag("strict"),
+        suspects: BTreeMap::new(),
+        progress: Progress::default(),
+        compared_count: 0,
+        failed_count: 0,
+    };
+    verifier.scan_all()?;
+    verifier.settle(0)?;
+    verifier.compare_libraries()?;
+    let Verifier { compared_count, failed_count, .. } = verifier;
+    if failed_count > 0 {
+        return Err(format!("{failed_count} differences; the source has {compared_count} keys"));
+    }
+    print_line(&format!("no difference in {compared_count} keys"));
+    Ok(())
+}
+
+/// A server, or all primaries of a Redis Cluster.
+struct Server {
+    shards: Vec<(Slots, Client)>,
+    /// `None` for GridKV.
+    expiry: Option<Expiry>,
+}
+
+fn is_missing_database(error: &str) -> bool {
+    error.contains("DB index is out of range") || error.contains("SELECT is not allowed")
+}
+
+impl Server {
+    fn connect(addresses: &[Address]) -> Result<Self> {
+        let mut client = Client::connect(addresses)?;
+        if client.is_gridkv()? {
+            return Ok(Self { shards: vec![(Slots::new(), client)], expiry: None });
+        }
+        let probe = client.call(0, &Expiry::PROBE)?.err().unwrap_or_default();
+        let connect = |it: topology::Primary| {
+            Ok((it.slots, Client::connect(&[client.address().at(&it.endpoint)])?))
+        };
+        let shards = topology::discover(client.address())?
+            .into_iter()
+            .map(connect)
+            .collect::<Result<_>>()?;
+        Ok(Self { shards, expiry: Some(Expiry::from_probe(probe.as_bytes())) })
+    }
+
+    /// Returns the databases that `INFO` lists as having keys.
+    fn listed_databases(&mut self) -> Result<BTreeSet<u64>> {
+        let mut databases = BTreeSet::new();
+        for (_, client) in &mut self.shards {
+            let number =
+                |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u64>().ok();
+            databases.extend(client.info("keyspace")?.lines().filter_map(number));
+        }
+        Ok(databases)
+    }
+
+    /// Returns a page of the keys of a shard, and advances `cursor`, to `None` at the end.
+    fn scan(
+        &mut self,
+        shard: usize,
+        database: u64,
+        cursor: &mut Option<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>> {
+        let (client, from) = (&mut self.shards[shard].1, cursor.take().unwrap_or_default());
+        let reply = client.call(database, &[b"SCAN", &from, b"COUNT", b"1000"])?;
+        let page: Option<[Value; 2]> = match reply {
+            Err(error) if is_missing_database(&error) => return Ok(Vec::new()),
+            Err(error) => {
+                return Err(format!("{} refused SCAN: {error}", client.address().endpoint).into());
+            }
+            Ok(Value::Array(page)) => page.try_into().ok(),
+            Ok(_) => None,
+        };
+        let Some([Value::Bulk(next), Value::Array(keys)]) = page else {
+            return Err("the reply to SCAN is malformed".to_owned().into());
+        };
+        *cursor = Some(next).filter(|it| it != b"0");
+        Ok(keys
+            .into_iter()
+            .filter_map(|it| if let Value::Bulk(key) = it { Some(key) } else { None })
+            .collect())
+    }
+
+    /// Sends the requests of each key to its shard, and returns their replies.
+    fn ask<const N: usize>(
+        &mut self,
+        database: u64,
+        keys: &[&[u8]],
+        requests: impl Fn(&[u8]) -> [Vec<u8>; N],
+    ) -> Result<Vec<[Value; N]>> {
+        let unowned = || Value::Error(b"no primary has its slot".to_vec());
+        let mut replies = vec![std::array::from_fn(|_| unowned()); keys.len()];
+        for (slots, client) in &mut self.shards {
+            let is_own = |key: &[u8]| topology::contains(slots, ClientSlot::for_key(key).number());
+            let own: Vec<_> = keys.iter().zip(&mut replies).filter(|it| is_own(it.0)).collect();
+            let encoded: Vec<_> = own.iter().flat_map(|it| requests(it.0)).collect();
+            let received =
+                client.repeat(database, &encoded.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+            for (place, reply) in own.into_iter().flat_map(|it| it.1).zip(received) {
+                let on_error = |it: String| {
+                    if is_missing_database(&it) { Value::Null } else { Value::Error(it.into()) }
+                };
+                *place = reply.unwrap_or_else(on_error);
+            }
+        }
+        Ok(replies)
+    }
+
+    fn read(&mut self, database: u64, keys: &[&[u8]]) -> Result<Vec<Reading>> {
+        let Some(expiry) = self.expiry else {
+            return read_gridkv(&mut self.shards[0].1, database, keys);
+        };
+        Ok(self
+            .ask(database, keys, |key| expiry.requests(key))?
+            .iter()
+            .map(|it| expiry.decode(it))
+            .collect())
+    }
+
+    fn libraries(&mut self) -> Result<Libraries> {
+        let client = &mut self.shards[0].1;
+        match client.call(0, &[b"FUNCTION", b"DUMP"])? {
+            Ok(Value::Bulk(payload)) => {
+                Ok(Libraries::from_dump(&payload).map_err(|it| it.to_string())?)
+            }
+            Err(error) if !error.starts_with("ERR unknown") => {
+                Err(format!("{} refused FUNCTION DUMP: {error}", client.address().endpoint).into())
+            }
+            _ => Ok(Libraries::default()),
+        }
+    }
+}
+
+/// The state of a key on one server, or why it cannot be read.
+type Reading = Result<Option<State>, String>;
+
+/// A key that differed when it was last read.
+struct Suspect {
+    reason: String,
+    /// False for a difference that only `--strict` rejects.
+    is_serious: bool,
+    fingerprints: [Option<u64>; 2],
+    unchanged_since: Instant,
+    is_confirmed: bool,
+}
+
+struct Verifier {
+    source: Server,
+    target: Server,
+    mapping: Mapping,
+    timeout: Duration,
+    is_strict: bool,
+    suspects: BTreeMap<Key, Suspect>,
+    progress: Progress,
+    compared_count: u64,
+    failed_count: u64,
+}
+
+impl Verifier {
+    fn scan_all(&mut self) -> Result {
+        let mut databases = self.source.listed_databases()?;
+        databases.extend(self.mapping.pairs().map(|it| it.0));
+        databases.retain(|it| self.mapping.selects(*it));
+        for database in databases {
+            for shard in 0..self.source.shards.len() {
+                let mut cursor = Some(b"0".to_vec());
+                while cursor.is_some() {
+                    let keys = self.source.scan(shard, database, &mut cursor)?;
+                    self.compared_count += keys.len() as u64;
+                    self.on_scanned(database, &keys)?;
+                }
+            }
+            for shard in 0..self.target.shards.len() {
+                let mut cursor = Some(b"0".to_vec());
+                while cursor.is_some() {
+                    let mut keys =
+                        self.target.scan(shard, self.target_database(database), &mut cursor)?;
+                    // These belong to a running import, or expire after a killed one.
+                    keys.retain(|it| !is_staging_name(it));
+                    let names: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+                    let exists =
+                        self.source.ask(database, &names, |key| [request(&[b"EXISTS", key])])?;
+                    let extra =
+                        keys.into_iter().zip(exists).filter(|it| it.1 != [Value::Integer(1)]);
+                    self.on_scanned(database, &extra.map(|it| it.0).collect::<Vec<_>>())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn target_database(&self, database: u64) -> u64 {
+        self.mapping.target(database).map_or(database, |it| it.index() as u64)
+    }
+
+    fn on_scanned(&mut self, database: u64, keys: &[Vec<u8>]) -> Result {
+        for keys in keys.chunks(BATCH_KEYS_MAX) {
+            self.compare(database, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+        }
+        let (compared_count, suspect_count) = (self.compared_count, self.suspects.len());
+        self.progress
+            .show(|| format!("compared {compared_count} keys; {suspect_count} to check again"));
+        if suspect_count > SUSPECT_COUNT_MAX { self.settle(SUSPECT_COUNT_MAX / 2) } else { Ok(()) }
+    }
+
+    /// Reads keys from both sides, and updates the suspects.
+    fn compare(&mut self, database: u64, keys: &[&[u8]]) -> Result {
+        let read_at = Instant::now();
+        let expected = self.source.read(database, keys)?;
+        let actual = self.target.read(self.target_database(database), keys)?;
+        let is_relative =
+            [self.source.expiry, self.target.expiry].contains(&Some(Expiry::Relative));
+        let tolerance = if is_relative { RELATIVE_EXPIRY_ERROR } else { 0 };
+        for (name, (expected, actual)) in keys.iter().zip(expected.iter().zip(&actual)) {
+            let key = Key { database, name: name.to_vec() };
+            let previous = self.suspects.remove(&key);
+            let Some((reason, is_serious)) = difference(expected, actual, tolerance) else {
+                continue;
+            };
+            let fingerprints =
+                [expected, actual].map(|it| Some(it.as_ref().ok()?.as_ref()?.fingerprint));
+            let unchanged = previous.filter(|it| it.fingerprints == fingerprints);
+            let unchanged_since = unchanged.map_or_else(Instant::now, |it| it.unchanged_since);
+            let is_confirmed = read_at >= unchanged_since + STABLE_TIME;
+            self.suspects.insert(
+                key,
+                Suspect { reason, is_serious, fingerprints, unchanged_since, is_confirmed },
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the suspects again until at most `count_max` are undecided.
+    fn settle(&mut self, count_max: usize) -> Result {
+        let deadline =
+            Instant::now() + self.timeout.clamp(2 * STABLE_TIME, Duration::from_secs(1 << 30));
+        while self.suspects.len() > count_max {
+            let (started_at, keys) =
+                (Instant::now(), Vec::from_iter(self.suspects.keys().cloned()));
+            for keys in keys
+                .chunk_by(|a, b| a.database == b.database)
+                .flat_map(|it| it.chunks(BATCH_KEYS_MAX))
+            {
+                self.compare(
+                    keys[0].database,
+                    &keys.iter().map(|it| &it.name[..]).collect::<Vec<_>>(),
+                )?;
+            }
+            let is_late = started_at >= deadline;
+            for (key, suspect) in self.suspects.extract_if(.., |_, it| it.is_confirmed || is_late) {
+                let is_failure = suspect.is_serious || self.is_strict;
+                let verdict = match (is_failure, suspect.is_confirmed) {
+                    (false, _) => "ignored",
+                    (true, true) => "different",
+                    (true, false) => "still changing",
+                };
+                print_line(&format!(
+                    "{verdict}: {}: {}",
+                    describe_key(key.database, &key.name),
+                    suspect.reason
+                ));
+                self.failed_count += u64::from(is_failure);
+            }
+            let count = self.suspects.len();
+            if count > 0 {
+                self.progress
+                    .show(|| format!("the scan is complete; waiting for {count} keys to settle"));
+                std::thread::sleep(RETRY_INTERVAL.max(started_at.elapsed()));
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_libraries(&mut self) -> Result {
+        let (expected, actual) = (self.source.libraries()?, self.target.libraries()?);
+        for (name, _) in expected.iter().filter(|(name, code)| actual.get(name) != Some(code)) {
+            print_line(&format!("different: function library {name:?}"));
+            self.failed_count += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Describes how a key differs, and whether that is serious.
+pub fn difference(expected: &Reading, actual: &Reading, tolerance: u64) -> Option<(String, bool)> {
+    fn live(reading: &Reading) -> Result<Option<&State>, &String> {
+        let is_empty = |it: &State| matches!(&it.value, rdb::Value::Hash(hash) if Fields::new(hash).live_count(now()) == 0);
+        Ok(reading.as_ref()?.as_ref().filter(|it| !is_empty(it)))
+    }
+    let (expected, actual) = match (live(expected), live(actual)) {
+        (Err(problem), _) => {
+            return Some((format!("cannot be read from the source: {problem}"), true));
+        }
+        (_, Err(problem)) => {
+            return Some((format!("cannot be read from the target: {problem}"), true));
+        }
+        (Ok(None), Ok(None)) => return None,
+        (Ok(Some(_)), Ok(None)) => return Some(("missing on the target".to_owned(), true)),
+        (Ok(None), Ok(Some(_))) => return Some(("only on the target".to_owned(), true)),
+        (Ok(Some(expected)), Ok(Some(actual))) => (expected, actual),
+    };
+    let difference = rdb::compare(&expected.value, &actual.value, now());
+    let is_serious = difference.is_some_and(|it| it != Difference::Deliveries);
+    // GridKV lowers expiry times that are thousands of years away.
+    let [one, other] = [expected, actual]
+        .map(|it| it.expires_at.map_or(u64::MAX, |at| WallTime::from_millis(at).as_millis()));
+    if !is_serious && one.abs_diff(other) > tolerance {
+        return Some(("the expiry times differ".to_owned(), true));
+    }
+    difference.map(|it| (it.to_string(), is_serious))
+}
