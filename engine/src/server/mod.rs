@@ -41,6 +41,7 @@ use std::time::Instant;
 use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::ReplyBatch;
 use gridkv_core::reply_to::{LONG_REPLY_BYTES, PartOutcome, ReplyPosition};
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
@@ -514,7 +515,9 @@ impl Server {
         rest: Box<Transaction>,
     ) {
         let id = first.connection.into();
-        let Some(session) = self.session_mut(id) else { return state.core.begin(*rest, first) };
+        let Some(session) = self.session_mut(id) else {
+            return state.core.submit(Submission::Transaction(*rest, first));
+        };
         session.on_remainder(first, rest);
         self.serve(state, id);
     }

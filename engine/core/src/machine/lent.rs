@@ -26,8 +26,7 @@ impl LentShards {
         self.shards.iter_mut().find(|shard| shard.range().contains(token))
     }
 
-    /// Returns true if the core would run this work immediately. See [`Core::try_run`] and
-    /// [`Core::start_job`].
+    /// Returns true if the core would run this work immediately. See [`Core::try_run`].
     #[inline]
     pub fn can_run_now(&self, token: Token, access: Access) -> bool {
         let awaits_admission = access == Access::Any && !self.locks.is_idle();

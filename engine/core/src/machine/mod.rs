@@ -5,6 +5,7 @@ mod branches;
 mod commit_queue;
 pub mod core_forwarding;
 mod disk_queue;
+mod entry;
 mod lent;
 #[cfg(test)]
 mod recovery_tests;
@@ -44,6 +45,7 @@ use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use crate::shard::{Layout, Shard, ShardOptions, Shards};
 use crate::transaction::locks::Locks;
 
+pub use self::entry::{EmbeddedCall, InlineRequest, PartRequest, PlainRequest, Submission};
 pub use self::lent::LentShards;
 pub use self::transactions::{AtomicRequest, ReplyCallback};
 
@@ -71,7 +73,7 @@ pub enum CoreOutput {
     ReplyPart(ReplyPosition, PartOutcome, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplyPosition, Vec<u8>),
-    /// Pass these merged requests, which have not run, to [`Core::begin`] once their client has room
+    /// Pass these merged requests, which have not run, to [`Core::submit`] once their client has room
     /// for more replies.
     Remainder(ReplyPosition, Box<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
@@ -95,8 +97,8 @@ pub struct QueueLengths {
 
 /// The state machine of one core. A driver repeats these steps:
 ///
-/// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
-///    [`Core::start_job`]), [`Mail`] from other cores, and peer messages ([`Core::with_replication`]).
+/// 1. Pass in the inputs that have arrived: requests ([`Core::try_run`], [`Core::submit`]),
+///    [`Mail`] from other cores, and peer messages ([`Core::with_replication`]).
 /// 2. Call [`Core::run_iteration`] and execute the outputs of [`Core::poll_output`].
 /// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///

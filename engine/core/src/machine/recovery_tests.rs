@@ -220,7 +220,8 @@ fn logs_have_transactions_in_the_same_order() {
     for (command, args) in ["INCR {a}2", "INCR {b}2"].map(parse) {
         other.push(command, command, &args);
     }
-    pair.cores[1].begin_with_callback(other, Box::new(drop));
+    let slot = pair.next_slot();
+    pair.cores[1].begin(other, slot);
     for _ in 0..4 {
         let mut mail = Vec::new();
         for core in &mut pair.cores {

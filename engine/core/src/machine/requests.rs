@@ -12,7 +12,7 @@ use super::commit_queue::HeldReplies;
 use super::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
 use super::disk_queue::{DiskQueue, QueueId, QueuedWork};
 use super::slot_order::delayed_by;
-use super::{Core, CoreOutput};
+use super::{Core, CoreOutput, PartRequest};
 use crate::account::WorkBudget;
 use crate::commands::embedded::{Call, Operation, Output};
 use crate::error::Error;
@@ -35,30 +35,9 @@ pub(super) fn must_wait(queue: &DiskQueue, locks: &Locks, token: Token, access: 
 }
 
 impl Core {
-    /// Runs the single-key part of a request on whichever core or node is responsible. If it
-    /// completes immediately, the reply is appended to `out`. Otherwise returns `None`, and the
-    /// reply is sent to `reply_to` later.
-    pub fn run(
-        &mut self,
-        header: RequestHeader,
-        args: &[&[u8]],
-        reply_to: ReplyTo,
-        out: &mut Vec<u8>,
-    ) -> Option<Completed<PartOutcome>> {
-        let sink = ReplySink { out, protocol: header.protocol, value: None };
-        let done = self.try_run_with_events(&header, args, sink);
-        if done.is_none() {
-            self.forward_or_queue(header, args, reply_to);
-        }
-        done
-    }
-
-    /// The first half of [`Core::run`]: runs a request if it can complete now and on this core.
-    /// After `None`, a request for a key of this core must be passed to [`Core::forward_or_queue`].
-    /// A reply that is held for the write-ahead log is never a reference. It has no keyspace events.
-    // Returning the result through memory would add 5% to the time of a pipelined GET.
+    /// Runs a [`PlainRequest`](super::PlainRequest).
     #[inline(always)]
-    pub fn try_run_request(
+    pub(super) fn try_run_request(
         &mut self,
         command: &Command,
         token: Token,
@@ -70,7 +49,7 @@ impl Core {
         }
         let ReplySink { out, protocol, mut value } = sink;
         let sink = ReplySink { out, protocol, value: value.as_deref_mut() };
-        let done = self.try_run(
+        let done = self.try_run_on_key(
             token,
             command.access(),
             #[inline(always)]
@@ -85,17 +64,16 @@ impl Core {
         done
     }
 
-    /// Returns true while a request waits for an earlier write of its client. Only
-    /// [`Core::try_run_with_events`] keeps later requests behind it.
+    /// Returns true while a request waits for an earlier write of its client. Only a
+    /// [`PartRequest`] keeps later requests behind it.
     #[inline]
     pub const fn has_parked(&self) -> bool {
         self.slot_order.has_parked()
     }
 
-    /// Like [`Core::try_run_request`], but keeps the [order](super::write_order) of the client's
-    /// writes within a slot, and sends the keyspace events of the request.
+    /// Runs a [`PartRequest`].
     #[inline(always)]
-    pub fn try_run_with_events(
+    pub(super) fn try_run_with_events(
         &mut self,
         header: &RequestHeader,
         args: &[&[u8]],
@@ -114,7 +92,7 @@ impl Core {
                     command.run_part(shard, token, args, out, sink.protocol)
                 })
             };
-            return self.try_run(token, Access::Write, run);
+            return self.try_run_on_key(token, Access::Write, run);
         }
         self.try_run_request(command, token, args, sink)
     }
@@ -130,7 +108,7 @@ impl Core {
     /// the disk. After `None`, nothing has changed and the caller must queue the same work, for
     /// example with [`Core::defer_job`].
     #[inline(always)]
-    pub fn try_run<T>(
+    fn try_run_on_key<T>(
         &mut self,
         token: Token,
         access: Access,
@@ -142,10 +120,9 @@ impl Core {
         self.shards.by_token(token).try_run(work)
     }
 
-    /// Runs a call like [`Core::try_run`], and lets other threads read its key. After `None`, the
-    /// caller must pass its job to [`Core::defer_call`].
+    /// Runs an [`EmbeddedCall`](super::EmbeddedCall).
     #[inline]
-    pub fn try_call(
+    pub(super) fn try_call(
         &mut self,
         token: Token,
         call: &Call,
@@ -154,7 +131,7 @@ impl Core {
             return None;
         }
         let access = call.access();
-        let done = self.try_run(token, access, |view| {
+        let done = self.try_run_on_key(token, access, |view| {
             if view.budget().is_spent() && !matches!(call.operation(), Operation::StringWrite(_)) {
                 return Err(view.store().pause());
             }
@@ -167,11 +144,6 @@ impl Core {
         Some(done)
     }
 
-    /// Starts the job of a call for which [`Core::try_call`] returned `None`.
-    pub fn defer_call(&mut self, job: Box<dyn Job>) {
-        if job.access() == Access::Any { self.start_job(job) } else { self.defer_job(job) }
-    }
-
     /// Returns true if new work on the key must queue.
     #[inline(always)]
     pub(super) fn is_blocked(&self, token: Token, access: Access) -> bool {
@@ -180,7 +152,12 @@ impl Core {
 
     /// Forwards a request to the core that owns its key, passes it to replication, or queues it
     /// behind earlier work.
-    pub fn forward_or_queue(&mut self, header: RequestHeader, args: &[&[u8]], reply_to: ReplyTo) {
+    pub(super) fn forward_or_queue(
+        &mut self,
+        header: RequestHeader,
+        args: &[&[u8]],
+        reply_to: ReplyTo,
+    ) {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
             let ReplyTo::Client(slot) = reply_to else {
@@ -248,7 +225,7 @@ impl Core {
     }
 
     /// Queues a job for which [`Core::try_run`] returned `None`.
-    pub fn defer_job(&mut self, job: Box<dyn Job>) {
+    pub(super) fn defer_job(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
             (Some(replication), Access::Read | Access::Write) => {
                 replication.enqueue(QueuedRequest::job(job));
@@ -269,7 +246,7 @@ impl Core {
     }
 
     /// Runs a job, now or later. Its key, if any, must belong to this core.
-    pub fn start_job(&mut self, job: Box<dyn Job>) {
+    pub(super) fn start_job(&mut self, job: Box<dyn Job>) {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer_job(job),
             Access::Any if self.must_lock(&*job) => self.wait_for_locks(job),
@@ -377,7 +354,7 @@ impl Core {
         let (start_len, mut value) = (out.len(), None);
         let sink = ReplySink { out: &mut out, protocol: header.protocol, value: Some(&mut value) };
         self.shards.changed_keys().set_noloop_client(header.noloop_client);
-        let done = self.try_run_with_events(header, args, sink);
+        let done = self.try_run(PartRequest { header, args, sink });
         self.shards.changed_keys().set_noloop_client(0);
         match (done, value) {
             (None, _) => self.forward_or_queue(*header, args, reply_to),
@@ -515,7 +492,7 @@ impl Core {
         None
     }
 
-    /// Sends the reply that [`Core::run`] returned, once it is durable.
+    /// Sends the reply that [`Core::try_run`] returned, once it is durable.
     pub fn reply_when_durable(
         &mut self,
         reply_to: ReplyTo,

@@ -15,9 +15,11 @@ use super::*;
 use crate::clock::ManualClock;
 use crate::commands::table;
 use crate::exec::Command;
+use crate::exec::ReplySink;
 use crate::exec::request::RequestHeader;
 use crate::resp::Protocol;
 use crate::shard::view::dry_run::{DryRun, Effect};
+use crate::wait::Completed;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 pub(super) const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
@@ -40,6 +42,16 @@ pub(crate) fn header(command: &'static Command, key: &[u8]) -> RequestHeader {
         client: 0,
         noloop_client: 0,
     }
+}
+
+fn try_run(
+    core: &mut Core,
+    header: &RequestHeader,
+    args: &[&[u8]],
+    out: &mut Vec<u8>,
+) -> Option<Completed<PartOutcome>> {
+    let sink = ReplySink { out, protocol: header.protocol, value: None };
+    core.try_run(PartRequest { header, args, sink })
 }
 
 pub(crate) fn store_options(range: ShardRange) -> Options {
@@ -115,7 +127,7 @@ impl Pair {
         Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
     }
 
-    fn next_slot(&mut self) -> ReplyPosition {
+    pub(super) fn next_slot(&mut self) -> ReplyPosition {
         self.replies.push(String::new());
         ReplyPosition { connection: 0, sequence: self.replies.len() as u64 - 1 }
     }
@@ -125,8 +137,10 @@ impl Pair {
 
         let header = header(command, args[1]);
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
-        if let Some(done) = self.cores[0].run(header, &args, reply_to, &mut out) {
+        if let Some(done) = try_run(&mut self.cores[0], &header, &args, &mut out) {
             self.cores[0].reply_when_durable(reply_to, &done, &out);
+        } else {
+            self.cores[0].submit(Submission::Key { header, args: &args, reply_to });
         }
         self.drain_outputs();
     }
@@ -452,8 +466,7 @@ fn busy_queue_rarely_allocates() {
     let header = header(push.0, b"b");
     let mut run = |(command, args): &(&'static Command, Vec<&[u8]>)| {
         out.clear();
-        let reply_to = ReplyTo::Core { core: 1, id: 0 };
-        let done = core.run(RequestHeader { command, ..header }, args, reply_to, &mut out);
+        let done = try_run(&mut core, &RequestHeader { command, ..header }, args, &mut out);
         assert_eq!(done.unwrap().result, PartOutcome::Reply);
     };
     (0..1_000).for_each(|_| run(&push));

@@ -85,7 +85,7 @@ impl Transactions {
 }
 
 /// An atomic multi-key request whose arguments still borrow from the input buffer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct AtomicRequest<'a> {
     /// A script or a multi-key command.
     pub command: &'static Command,
@@ -95,23 +95,17 @@ pub struct AtomicRequest<'a> {
     pub protocol: Protocol,
     /// The permissions of a script. `None` grants all.
     pub permissions: Option<&'a dyn PermissionCheck>,
+    /// The reply is appended to this buffer, with its published messages attached.
+    pub out: &'a mut Vec<u8>,
 }
 
 impl Core {
-    /// Runs a transaction on unreplicated keys. Returns the reply if the transaction completes
-    /// immediately. Otherwise a [`CoreOutput::Reply`] follows.
-    ///
-    /// Transactions are not ordered with other requests between cores, so the client's earlier
-    /// requests must have completed.
-    pub fn transact(
+    /// Like [`Core::try_run_transaction`], but turns an error into a reply.
+    pub(super) fn try_run_for_reply(
         &mut self,
-        transaction: Transaction,
-        reply_position: ReplyPosition,
+        transaction: &Transaction,
     ) -> Option<Completed<Vec<u8>>> {
-        let Some(Completed { result, hold }) = self.try_run_transaction(&transaction) else {
-            self.begin(transaction, reply_position);
-            return None;
-        };
+        let Completed { result, hold } = self.try_run_transaction(transaction)?;
         let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
         Some(Completed { result: result.map_or_else(to_reply, |replies| replies.out), hold })
     }
@@ -126,14 +120,8 @@ impl Core {
         })
     }
 
-    /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
-    /// `None`, nothing has changed and the caller must pass the request to [`Core::begin`].
-    pub fn try_run_atomic(
-        &mut self,
-        request: AtomicRequest<'_>,
-        out: &mut Vec<u8>,
-    ) -> Option<Completed<()>> {
-        let AtomicRequest { command, args, protocol, permissions } = request;
+    pub(super) fn try_run_atomic(&mut self, request: AtomicRequest<'_>) -> Option<Completed<()>> {
+        let AtomicRequest { command, args, protocol, permissions, out } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
         let run = |shard: &mut View, token: Option<Token>, reach: Reach<'_>| {
@@ -154,7 +142,7 @@ impl Core {
         Some(Completed { result: (), hold })
     }
 
-    /// Like [`Core::try_run`], for work that writes several keys of one shard atomically. It needs
+    /// Runs work that writes several keys of one shard atomically. It needs
     /// no locks, because nothing else runs in between. `work` receives the token of the first key.
     fn try_run_on_keys<'k, T>(
         &mut self,
@@ -204,9 +192,8 @@ impl Core {
         (!matches!(result, Err(Error::Busy))).then_some(Completed { result, hold })
     }
 
-    /// Starts a client's transaction. A [`CoreOutput::Reply`] follows. Unless it is a `MULTI`, each
-    /// request has its own reply, in consecutive slots, or is returned in a [`CoreOutput::Remainder`].
-    pub fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
+    /// Starts a [`Submission::Transaction`](super::Submission::Transaction).
+    pub(super) fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
         let mut member = self.member(transaction, ReplyTarget::Client(reply_position));
         member.tokens = self.group_tokens(&member.transaction);
         self.start_or_follow(vec![member]);
@@ -264,12 +251,6 @@ impl Core {
         let group = members.iter().map(|it| Arc::clone(&it.transaction)).collect();
         let execution = Execution::new(self.next_transaction_id(), group, &self.shards);
         self.register(execution, members);
-    }
-
-    /// Like [`Core::begin`], for a caller without a connection.
-    pub fn begin_with_callback(&mut self, transaction: Transaction, callback: ReplyCallback) {
-        self.start_group(vec![self.member(transaction, ReplyTarget::Callback(callback))]);
-        self.advance_transactions();
     }
 
     /// Runs a job as a transaction, which locks the keys of its plan, and others as it uses them.

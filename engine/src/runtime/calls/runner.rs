@@ -6,7 +6,7 @@ use gridkv_cluster::Token;
 use gridkv_core::commands::embedded::{Call, Output};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Job;
-use gridkv_core::machine::Core;
+use gridkv_core::machine::{self, Core, EmbeddedCall};
 use gridkv_core::shard::Shards;
 use gridkv_core::wait::{Completed, DurablePoints, add_hold};
 use smallvec::SmallVec;
@@ -42,11 +42,12 @@ pub(crate) fn run(core: &mut Core, mut submission: Submission) {
             core.shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
         }
         let Some((token, call)) = rest.next() else { break };
-        if let Some(done) = core.try_call(token, &call) {
+        if let Some(done) = core.try_run(EmbeddedCall { token, call: &call }) {
             done.hold.into_iter().for_each(|hold| add_hold(&mut holds, hold));
             job.results.push((index, done));
         } else {
-            core.defer_call(call.into_job(token, levels, submission.split_off(index)));
+            let deferred = call.into_job(token, levels, submission.split_off(index));
+            core.submit(machine::Submission::DeferredCall(deferred));
         }
     }
     drop(rest);

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
 use gridkv_core::exec::job::Access;
+use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_net::ring::Wait;
 
@@ -507,7 +508,7 @@ impl<D: Driver> EventLoop<'_, D> {
         match message {
             Message::Job(job) => {
                 self.has_served_caller = true;
-                state.core.start_job(job);
+                state.core.submit(Submission::Job(job));
             }
             Message::Calls(calls) => {
                 self.has_served_caller |= !calls.is_enqueued;

@@ -15,6 +15,7 @@ use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::commands::blocking::{Action, BlockingCommand, is_temporary_rejection};
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, text};
+use gridkv_core::machine::Submission;
 use gridkv_core::pubsub::waiters::Waiter;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
@@ -210,7 +211,11 @@ impl Session {
     ) -> Option<Completed<Vec<u8>>> {
         let reply_position = self.reply_position(ATTEMPT);
         if !state.is_replicated() {
-            return state.core.transact(request, reply_position);
+            let done = state.core.try_run(&request);
+            if done.is_none() {
+                state.core.submit(Submission::Transaction(request, reply_position));
+            }
+            return done;
         }
         self.send_to_leader(state, &request, reply_position);
         None

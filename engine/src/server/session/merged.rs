@@ -10,6 +10,7 @@
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, KeyOp, Run};
+use gridkv_core::machine::Submission;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::ReplyPosition;
 use gridkv_storage::Eviction;
@@ -106,7 +107,7 @@ impl Session {
 
     fn send_merged(&mut self, state: &mut ServerState, (requests, first): Merged) {
         self.barrier = Some(first.sequence + requests.request_count() as u64 - 1);
-        state.core.begin(*requests, first);
+        state.core.submit(Submission::Transaction(*requests, first));
     }
 
     /// Takes back requests that have not run.

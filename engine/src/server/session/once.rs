@@ -4,7 +4,8 @@
 use gridkv_core::commands::slot_transaction::{encode, parse_sequence, routing_key};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::exec::transaction::{Args, Transaction};
-use gridkv_core::exec::{Command, Flag, Run, is_keyword};
+use gridkv_core::exec::{Command, Flag, ReplySink, Run, is_keyword};
+use gridkv_core::machine::{PartRequest, Submission};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::{Key, RequestId};
@@ -102,13 +103,13 @@ impl Session {
         args: &[&[u8]],
     ) {
         let header = self.header(command, state.token_key().token(args[2]));
-        let reply_position = self.reply_position(self.replies.next_sequence());
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let Some(Completed { result, hold }) =
-            state.core.run(header, args, ReplyTo::Client(reply_position), out)
-        else {
-            return assert_eq!(self.defer_barrier(state, args), reply_position);
+        let sink = ReplySink { out, protocol: header.protocol, value: None };
+        let done = state.core.try_run(PartRequest { header: &header, args, sink });
+        let Some(Completed { result, hold }) = done else {
+            let reply_to = ReplyTo::Client(self.defer_barrier(state, args));
+            return state.core.submit(Submission::Key { header, args, reply_to });
         };
         if result == PartOutcome::Reply {
             return self.complete_atomic(state, reply_start, hold);

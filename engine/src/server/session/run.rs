@@ -12,6 +12,7 @@ use gridkv_core::exec::effects::Effects;
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, Flag, KeyOp, ReplySink, Run, text};
+use gridkv_core::machine::{PartRequest, Submission};
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::resp::failure::Failure;
@@ -273,7 +274,7 @@ impl Session {
         let out = self.replies.buffer();
         let start = out.len();
         let sink = ReplySink { out, protocol: header.protocol, value: shared };
-        let done = state.core.try_run_with_events(&header, args, sink);
+        let done = state.core.try_run(PartRequest { header: &header, args, sink });
         let Some(Completed { result, hold }) = done else {
             return self.defer_key(state, (header, effects), args);
         };
@@ -295,7 +296,11 @@ impl Session {
     ) {
         let sequence = self.reserve_for(state, header, args);
         self.client.record_request(state, &header);
-        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_position(sequence)));
+        state.core.submit(Submission::Key {
+            header,
+            args,
+            reply_to: ReplyTo::Client(self.reply_position(sequence)),
+        });
         self.record_owner(state, header.token, sequence);
         if effects.writes_data() {
             self.record_deferred_write(state, header.token, sequence);
@@ -366,7 +371,11 @@ impl Session {
         let mut out = Vec::new();
         self.record_owner(state, header.token, sequence);
         self.client.record_request(state, &header);
-        let done = state.core.run(header, args, reply_to, &mut out)?;
+        let sink = ReplySink { out: &mut out, protocol: header.protocol, value: None };
+        let Some(done) = state.core.try_run(PartRequest { header: &header, args, sink }) else {
+            state.core.submit(Submission::Key { header, args, reply_to });
+            return None;
+        };
         if done.hold.is_some() {
             state.core.reply_when_durable(reply_to, &done, &out);
         } else {

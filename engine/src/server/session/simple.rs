@@ -9,6 +9,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::simple_batch::{SimpleBatch, SimpleRequest};
 use gridkv_core::exec::{Command, ReplySink};
+use gridkv_core::machine::PlainRequest;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::wait::Completed;
 
@@ -76,7 +77,7 @@ impl Session {
             let out = self.replies.buffer();
             let start = out.len();
             let sink = ReplySink { out, protocol: self.client.protocol, value: Some(&mut value) };
-            let done = state.core.try_run_request(command, token, args, sink);
+            let done = state.core.try_run(PlainRequest { command, token, args, sink });
             let reply_bytes = out.len() - start;
             let may_continue = match done {
                 Some(Completed { result: PartOutcome::Reply, hold: None })

@@ -14,6 +14,7 @@ use gridkv_core::commands::table::resolve;
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::{Args, Transaction};
 use gridkv_core::exec::{Command, Flag, Run};
+use gridkv_core::machine::Submission;
 use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 
 use super::{Session, WINDOW_BYTES};
@@ -128,7 +129,11 @@ impl Session {
         header.client = client;
         self.client.record_request(state, &header);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
-        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_position));
+        state.core.submit(Submission::Key {
+            header,
+            args: &args,
+            reply_to: ReplyTo::Client(reply_position),
+        });
     }
 
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.

@@ -3,6 +3,7 @@
 use gridkv_core::account::WorkBudget;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Run, text};
+use gridkv_core::machine::Submission;
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::transaction::split::{InFlight, PartKind, Split};
@@ -133,7 +134,7 @@ impl Session {
             if state.is_replicated() && part.keys().next().is_some() {
                 self.send_to_leader(state, &part, reply_position);
             } else {
-                state.core.begin(part, reply_position);
+                state.core.submit(Submission::Transaction(part, reply_position));
             }
             return None;
         }
@@ -154,7 +155,11 @@ impl Session {
                 let args = if matches!(command.run, Run::PerKey(_)) { &args[1..] } else { &args };
                 let header = self.header(command, token);
                 self.client.record_request(state, &header);
-                state.core.forward_or_queue(header, args, ReplyTo::Client(reply_position));
+                state.core.submit(Submission::Key {
+                    header,
+                    args,
+                    reply_to: ReplyTo::Client(reply_position),
+                });
             }
         }
         None

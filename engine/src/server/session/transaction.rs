@@ -11,7 +11,7 @@ use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::scope::PermissionCheck;
 use gridkv_core::exec::transaction::{Args, Transaction};
 use gridkv_core::exec::{Command, Flag, Run};
-use gridkv_core::machine::AtomicRequest;
+use gridkv_core::machine::{AtomicRequest, Submission};
 use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
@@ -238,7 +238,7 @@ impl Session {
         transaction.protocol = self.client.protocol;
         self.record_affinity(state, transaction.keys().next());
         let reply_position = self.defer_barrier(state, &[]);
-        state.core.begin(transaction, reply_position);
+        state.core.submit(Submission::Transaction(transaction, reply_position));
     }
 
     /// Runs an atomic request on this core. Returns false if it needs locks, the disk or other cores.
@@ -249,13 +249,12 @@ impl Session {
         args: &[&[u8]],
     ) -> bool {
         let (permissions, protocol) = (self.permissions(), self.client.protocol);
-        let request =
-            AtomicRequest { command, args, protocol, permissions: permissions.as_deref() };
+        let permissions = permissions.as_deref();
         let writer = self.header(command, Token::MIN).noloop_client;
         state.core.shards.changed_keys().set_noloop_client(writer);
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let done = state.core.try_run_atomic(request, out);
+        let done = state.core.try_run(AtomicRequest { command, args, protocol, permissions, out });
         state.core.shards.changed_keys().set_noloop_client(0);
         let Some(Completed { hold, .. }) = done else { return false };
         self.complete_atomic(state, reply_start, hold);
@@ -322,10 +321,9 @@ impl Session {
         transaction.permissions = self.permissions();
         transaction.protocol = self.client.protocol;
         self.record_affinity(state, transaction.keys().next());
-        let reply_position = self.reply_position(self.replies.next_sequence());
-        let Some(Completed { result, hold }) = state.core.transact(transaction, reply_position)
-        else {
-            return assert_eq!(self.defer_barrier(state, &[]), reply_position);
+        let Some(Completed { result, hold }) = state.core.try_run(&transaction) else {
+            let reply_position = self.defer_barrier(state, &[]);
+            return state.core.submit(Submission::Transaction(transaction, reply_position));
         };
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);

@@ -16,7 +16,8 @@ use gridkv_core::exec::job::{Job, JobResult};
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::{Transaction, Watch};
 use gridkv_core::exec::{Command, Flag, job};
-use gridkv_core::machine::AtomicRequest;
+use gridkv_core::machine::Submission;
+use gridkv_core::machine::{AtomicRequest, PartRequest};
 use gridkv_core::pubsub::published;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
@@ -93,7 +94,17 @@ impl Connection {
                 noloop_client: 0,
             };
             self.send(|node, slot, out| {
-                let done = node.core(self.core).run(header, &args, ReplyTo::Client(slot), out)?;
+                let core = node.core(self.core);
+                let sink = gridkv_core::exec::ReplySink { out, protocol: PROTOCOL, value: None };
+                let Some(done) = core.try_run(PartRequest { header: &header, args: &args, sink })
+                else {
+                    core.submit(Submission::Key {
+                        header,
+                        args: &args,
+                        reply_to: ReplyTo::Client(slot),
+                    });
+                    return None;
+                };
                 if done.result == PartOutcome::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
@@ -113,10 +124,11 @@ impl Connection {
         let (command, args) = (parsed.command, parsed.args());
         self.send(|node, slot, out| {
             let request =
-                AtomicRequest { command, args: &args, protocol: PROTOCOL, permissions: None };
-            let done = node.core(self.core).try_run_atomic(request, out);
+                AtomicRequest { command, args: &args, protocol: PROTOCOL, permissions: None, out };
+            let done = node.core(self.core).try_run(request);
             if done.is_none() {
-                node.core(self.core).begin(Transaction::single(command, &args), slot);
+                node.core(self.core)
+                    .submit(Submission::Transaction(Transaction::single(command, &args), slot));
             }
             Some(done?.hold)
         });
@@ -135,7 +147,9 @@ impl Connection {
                 None
             });
         }
-        self.node().core(self.core).begin(transaction, first.expect("there are scripts"));
+        self.node()
+            .core(self.core)
+            .submit(Submission::Transaction(transaction, first.expect("there are scripts")));
         self.receive().await
     }
 
@@ -157,7 +171,10 @@ impl Connection {
             }
         }
         self.send(|node, slot, out| {
-            let done = node.core(self.core).transact(transaction, slot)?;
+            let Some(done) = node.core(self.core).try_run(&transaction) else {
+                node.core(self.core).submit(Submission::Transaction(transaction, slot));
+                return None;
+            };
             *out = done.result;
             Some(done.hold)
         });

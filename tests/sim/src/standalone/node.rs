@@ -12,6 +12,7 @@ use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::exec::job::Job;
+use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
 use gridkv_core::pubsub::published;
@@ -312,7 +313,7 @@ impl Node {
     fn deliver(&mut self, from: usize, to: usize, envelope: Envelope) {
         let core = self.core(to);
         match envelope {
-            Envelope::Job(job) => core.start_job(job),
+            Envelope::Job(job) => core.submit(Submission::Job(job)),
             Envelope::Stopped => core.on_core_stopped(from),
             Envelope::Mail(Mail::Transactions(steps)) => _ = core.on_transaction_batch(steps),
             Envelope::Mail(Mail::Requests(mut batch)) => {
@@ -358,7 +359,7 @@ impl Node {
                 }
                 CoreOutput::Remainder(slot, rest) => {
                     self.report.add("remainders of merged requests", 1);
-                    self.core(id).begin(*rest, slot);
+                    self.core(id).submit(Submission::Transaction(*rest, slot));
                 }
                 CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
                 CoreOutput::Replication(_) => unreachable!("the node is standalone"),

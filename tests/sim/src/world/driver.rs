@@ -17,6 +17,7 @@ use gridkv_core::error::Error;
 use gridkv_core::exec::equivalent::OwnedArgs;
 use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{self, CoreOutput};
 use gridkv_core::pubsub::published;
@@ -242,9 +243,8 @@ impl Core {
         };
         let has_capacity = self.machine.has_capacity_for(self.machine.shards.core_of(token));
         if has_capacity {
-            let inline =
-                self.machine.run(header, args, ReplyTo::Client(reply_position), &mut Vec::new());
-            assert!(inline.is_none(), "a replicated request never completes inline");
+            let reply_to = ReplyTo::Client(reply_position);
+            self.machine.submit(Submission::Key { header, args, reply_to });
         }
         has_capacity
     }
@@ -275,7 +275,7 @@ impl Core {
             version: Version::ZERO,
             completions: Arc::clone(&self.completions),
         };
-        self.machine.start_job(Box::new(call));
+        self.machine.submit(Submission::Job(Box::new(call)));
     }
 
     /// Posts messages to other cores. `post` hands a message back if the mailbox is full. Returns

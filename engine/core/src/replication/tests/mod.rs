@@ -26,6 +26,7 @@ use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use crate::exec::request::RequestHeader;
 use crate::exec::requests::KeyRequest;
+use crate::machine::Submission;
 use crate::machine::tests::{header, parse, store_options, token_key};
 use crate::machine::{Core, CoreOutput, CoreSetup};
 use crate::reply_to::{LinkId, ReplyPosition};
@@ -147,7 +148,7 @@ impl Trio {
             });
             let (header, args) = parsed.unwrap();
             let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-            self.cores[0].forward_or_queue(header, &args, reply_to);
+            self.cores[0].submit(Submission::Key { header, args: &args, reply_to });
         }
         self.advance(1);
         &self.replies
@@ -414,7 +415,11 @@ fn fetch_sees_a_batch_before_the_adopted_one() {
     trio.frozen = Some(2);
     let (command, args) = parse(format!("INCR {tag}b").leak());
     let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-    trio.cores[1].forward_or_queue(header(command, args[1]), &args, reply_to);
+    trio.cores[1].submit(Submission::Key {
+        header: header(command, args[1]),
+        args: &args,
+        reply_to,
+    });
     trio.advance(1);
     trio.frozen = None;
     trio.is_lost = |from, to, it| {
@@ -504,7 +509,7 @@ fn closures_at_followers_wait_for_records() {
         let token = trio.cores[follower].shards.token_key().token(&key);
         let header = JobHeader { access: Access::Write, key, level, ..JobHeader::ANY_KEY };
         let (job, result) = retryable_with_key(header, token, sum, ReplicationHooks::default());
-        trio.cores[follower].start_job(job);
+        trio.cores[follower].submit(Submission::Job(job));
         result
     });
     (0..100).for_each(|_| trio.advance(1));
@@ -643,7 +648,7 @@ fn closures_at_followers_commit_in_parts() {
         let token = token_key().token(&key);
         let header = JobHeader { access: Access::Write, key, level, ..JobHeader::ANY_KEY };
         let (job, result) = retryable_with_key(header, token, fill, ReplicationHooks::default());
-        trio.cores[follower].start_job(job);
+        trio.cores[follower].submit(Submission::Job(job));
         result
     });
     (0..900).for_each(|_| trio.advance(1));

@@ -1,6 +1,7 @@
 //! Tests of requests that wait for a majority, or for a busy leader.
 
 use super::*;
+use crate::machine::Submission;
 
 impl Trio {
     fn patient() -> Self {
@@ -140,7 +141,11 @@ fn write_beside_a_long_transaction(mut trio: Trio, level: Level) {
     let line = format!("GRIDKV BLOCK {key} multi{}", format!(" 2 INCR {key}").repeat(300));
     let (command, args) = parse(&line);
     let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-    trio.cores[2].forward_or_queue(header(command, key.as_bytes()), &args, reply_to);
+    trio.cores[2].submit(Submission::Key {
+        header: header(command, key.as_bytes()),
+        args: &args,
+        reply_to,
+    });
     let mut longest_wait = 0;
     for _ in 0..20 {
         trio.run(level, &[format!("SET {key} 0")]);
@@ -164,7 +169,11 @@ fn interrupted_write_takes_effect_only_once() {
         trio.wait(2);
         let (command, args) = parse(line);
         let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-        trio.cores[1].forward_or_queue(header(command, b"k"), &args, reply_to);
+        trio.cores[1].submit(Submission::Key {
+            header: header(command, b"k"),
+            args: &args,
+            reply_to,
+        });
         trio.wait(5);
         trio.set_connected(true);
         assert!(trio.wait(1).starts_with(reply), "{line}: {}", trio.replies);

@@ -1,6 +1,7 @@
 //! Tests of slow leaders and replicas, and of how they are reported.
 
 use super::*;
+use crate::machine::Submission;
 use crate::machine::stalls::Awaited;
 
 #[test]
@@ -30,7 +31,7 @@ fn leader_announces_reading_a_long_value() {
     let (command, args) = parse("STRLEN k");
     let header = RequestHeader { level: Level::Linearizable, ..header(command, b"k") };
     let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
-    trio.cores[origin].forward_or_queue(header, &args, reply_to);
+    trio.cores[origin].submit(Submission::Key { header, args: &args, reply_to });
     // The leader is silent from its second iteration on.
     trio.advance(1);
     trio.frozen = Some(origin as u16 + 1);

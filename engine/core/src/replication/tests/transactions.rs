@@ -5,6 +5,7 @@ use crate::commands::embedded::strings::{StringRead, StringWrite};
 use crate::commands::embedded::transaction::interactive::Connection;
 use crate::commands::embedded::transaction::{self, Action, Log, Verdict, replay_job};
 use crate::commands::embedded::{Call, Output};
+use crate::machine::Submission;
 
 /// The third node is a follower in the first order, and the leader in the second.
 const ORDERS: [[u16; 3]; 2] = [[2, 1, 3], [3, 1, 2]];
@@ -39,7 +40,7 @@ impl Trio {
         let start = (Log::new(), get(&format!("{tag}a")));
         let (job, connection, answer) =
             Connection::open(start, &Log::new(), Duration::MAX, placement);
-        self.cores[2].start_job(job);
+        self.cores[2].submit(Submission::Job(job));
         assert_eq!(self.complete(answer).unwrap().0, value("1"));
         connection
     }
@@ -109,7 +110,7 @@ fn new_leader_validates_before_it_answers() {
     let placement = transaction::Placement { token_key: &token_key(), is_replicated: true };
     let start = (Log::new(), get(&format!("{tag}a")));
     let (job, _connection, answer) = Connection::open(start, &Log::new(), Duration::MAX, placement);
-    trio.cores[2].start_job(job);
+    trio.cores[2].submit(Submission::Job(job));
     assert_eq!(trio.complete(answer).unwrap().0, value("3"));
 }
 
@@ -122,7 +123,7 @@ fn replay_of_a_call_writes_nothing() {
         let placement = transaction::Placement { token_key: &token_key(), is_replicated: true };
         let increment = Action::Call(Call::new(StringWrite::Increment(1), tag.as_bytes()));
         let (job, verdict) = replay_job(Log::new(), increment, placement);
-        trio.cores[2].start_job(job);
+        trio.cores[2].submit(Submission::Job(job));
         assert_eq!(trio.complete(verdict), Ok(Ok(Verdict::Done(Ok(2_i64.into())))));
         assert_eq!(trio.call(&format!("GET {tag}")), "$1\r\n1");
     }
