@@ -112,6 +112,33 @@ fn options_choose_the_keys() {
     node.stop();
 }
 
+/// Each core sends its invalidations in order, so that of another client's write must be the next.
+#[test]
+fn noloop_holds_on_every_route() {
+    let node = Node::on_two_cores();
+    let mut writer = node.connect();
+    let mut cache = tracking_client(&node, "BCAST NOLOOP");
+    // Some pairs share a core, and others do not.
+    for (a, b) in [("a", "b"), ("a", "c"), ("b", "c"), ("d", "e"), ("f", "g"), ("h", "i")] {
+        for requests in [
+            format!("MULTI,SET {{{a}}}own 1,EXEC"),
+            format!("MULTI,SET {{{a}}}own 1,SET {{{b}}}own 1,EXEC"),
+            format!("MSET {{{a}}}own 1 {{{b}}}own 1"),
+            format!("RENAME {{{a}}}own {{{b}}}own"),
+        ] {
+            for request in requests.split(',') {
+                let reply = cache.cmd_text(request);
+                assert!(reply.starts_with("OK") || reply == "QUEUED", "{requests}: {reply}");
+            }
+            for tag in [a, b] {
+                writer.cmd_ok(&format!("SET {{{tag}}}other 1"));
+                assert_eq!(cache.reply_text(), format!("invalidate {{{tag}}}other"), "{requests}");
+            }
+        }
+    }
+    node.stop();
+}
+
 #[test]
 fn invalidations_are_redirected_until_the_target_leaves() {
     let node = Node::on_two_cores();

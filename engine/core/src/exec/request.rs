@@ -40,6 +40,7 @@ pub(crate) struct Request {
     protocol: Protocol,
     pub(crate) token: Token,
     pub(crate) client: u64,
+    pub(crate) noloop_client: u64,
     args: Arguments,
     /// Accounts for the request's memory while it waits.
     charge: ChargeGuard,
@@ -53,9 +54,10 @@ impl Request {
         header: RequestHeader,
         args: (&[&[u8]], Option<&Bytes>),
     ) -> Self {
-        let RequestHeader { command, protocol, token, client, .. } = header;
+        let RequestHeader { command, protocol, token, client, noloop_client, .. } = header;
         let (empty, charge) = (Arguments::default(), account.charge(0));
-        let mut request = Self { reply_to, command, protocol, token, client, args: empty, charge };
+        let mut request =
+            Self { reply_to, command, protocol, token, client, noloop_client, args: empty, charge };
         request.set_args(args);
         request
     }
@@ -163,6 +165,7 @@ impl RequestPool {
         (request.reply_to, request.command, request.protocol) =
             (reply_to, header.command, header.protocol);
         (request.token, request.client) = (header.token, header.client);
+        request.noloop_client = header.noloop_client;
         request.set_args(args);
         request
     }

@@ -55,6 +55,8 @@ pub struct Transaction {
     pub inner_keys: Vec<Vec<u8>>,
     /// The protocol of the replies.
     pub protocol: Protocol,
+    /// The client ID if the client receives no invalidations for its own writes, otherwise 0.
+    pub noloop_client: u64,
     /// True if merged requests have failed together, and now run one at a time.
     pub(crate) is_serial: bool,
 }
@@ -173,6 +175,7 @@ impl Transaction {
             is_multi,
             permissions: self.permissions.clone(),
             protocol: self.protocol,
+            noloop_client: self.noloop_client,
             is_serial: self.is_serial,
             ..Self::default()
         }

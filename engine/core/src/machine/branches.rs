@@ -62,6 +62,7 @@ struct Branch {
     state: BranchState,
     access: Access,
     is_exclusive: bool,
+    noloop_client: u64,
     tokens: SmallVec<[Token; 8]>,
     /// The undeclared keys that an exclusive transaction has yet to lock.
     unlocked: SmallVec<[Token; 8]>,
@@ -93,6 +94,7 @@ impl Branch {
             state,
             access: execution.access,
             is_exclusive: execution.is_exclusive,
+            noloop_client: execution.transactions.first().map_or(0, |it| it.noloop_client),
             tokens: SmallVec::new(),
             unlocked: SmallVec::new(),
             task: None,
@@ -461,7 +463,7 @@ impl Core {
         lock_late_keys(&mut self.locks, &mut self.shards, branch);
         let is_writing = branch.state == BranchState::Writing;
         let (Some(execution), false) = (&mut branch.execution, is_writing) else {
-            branch.commit.resume(&mut self.shards)?;
+            self.on_behalf_of(branch.noloop_client, |core| branch.commit.resume(&mut core.shards))?;
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {

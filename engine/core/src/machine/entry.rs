@@ -105,6 +105,20 @@ impl Core {
             Submission::Job(job) | Submission::DeferredCall(job) => self.start_job(job),
         }
     }
+
+    /// Attributes the writes of `work` to a client with `NOLOOP`, or to no client if that is 0. `work`
+    /// must not run the requests of other clients.
+    #[inline(always)]
+    pub(super) fn on_behalf_of<T>(
+        &mut self,
+        noloop_client: u64,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.shards.changed_keys().set_noloop_client(noloop_client);
+        let result = work(self);
+        self.shards.changed_keys().set_noloop_client(0);
+        result
+    }
 }
 
 impl InlineRequest for PlainRequest<'_> {
@@ -121,7 +135,12 @@ impl InlineRequest for PartRequest<'_> {
 
     #[inline(always)]
     fn run_on(self, core: &mut Core) -> Option<Completed<PartOutcome>> {
-        core.try_run_with_events(self.header, self.args, self.sink)
+        let Self { header, args, sink } = self;
+        core.on_behalf_of(
+            header.noloop_client,
+            #[inline(always)]
+            |core| core.try_run_with_events(header, args, sink),
+        )
     }
 }
 
@@ -129,7 +148,7 @@ impl InlineRequest for AtomicRequest<'_> {
     type Output = ();
 
     fn run_on(self, core: &mut Core) -> Option<Completed<()>> {
-        core.try_run_atomic(self)
+        core.on_behalf_of(self.noloop_client, |core| core.try_run_atomic(self))
     }
 }
 

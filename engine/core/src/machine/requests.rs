@@ -353,9 +353,7 @@ impl Core {
         let mut out = std::mem::take(self.links.reply_buffer(core));
         let (start_len, mut value) = (out.len(), None);
         let sink = ReplySink { out: &mut out, protocol: header.protocol, value: Some(&mut value) };
-        self.shards.changed_keys().set_noloop_client(header.noloop_client);
         let done = self.try_run(PartRequest { header, args, sink });
-        self.shards.changed_keys().set_noloop_client(0);
         match (done, value) {
             (None, _) => self.forward_or_queue(*header, args, reply_to),
             (_, Some(value)) => self.links.send_value(core, id, value),
@@ -452,7 +450,9 @@ impl Core {
                 attempt.allow_commit_in_steps(
                     self.replication.is_none() && !self.locks.is_admission_closed(),
                 );
-                let result = request.run_queued(&mut self.shards, &mut attempt, &mut out);
+                let result = self.on_behalf_of(request.noloop_client, |core| {
+                    request.run_queued(&mut core.shards, &mut attempt, &mut out)
+                });
                 match (was_committing, attempt.is_committing()) {
                     (false, true) => self.locks.admit_running(),
                     (true, false) => self.locks.leave(),

@@ -95,6 +95,8 @@ pub struct AtomicRequest<'a> {
     pub protocol: Protocol,
     /// The permissions of a script. `None` grants all.
     pub permissions: Option<&'a dyn PermissionCheck>,
+    /// The client ID if the client receives no invalidations for its own writes, otherwise 0.
+    pub noloop_client: u64,
     /// The reply is appended to this buffer, with its published messages attached.
     pub out: &'a mut Vec<u8>,
 }
@@ -115,13 +117,15 @@ impl Core {
         &mut self,
         transaction: &Transaction,
     ) -> Option<Completed<Result<Replies, Error>>> {
-        self.try_run_on_keys(transaction.keys(), transaction.access(), |shard, _, reach| {
-            transaction.run(shard, reach)
+        self.on_behalf_of(transaction.noloop_client, |core| {
+            core.try_run_on_keys(transaction.keys(), transaction.access(), |shard, _, reach| {
+                transaction.run(shard, reach)
+            })
         })
     }
 
     pub(super) fn try_run_atomic(&mut self, request: AtomicRequest<'_>) -> Option<Completed<()>> {
-        let AtomicRequest { command, args, protocol, permissions, out } = request;
+        let AtomicRequest { command, args, protocol, permissions, out, .. } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
         let run = |shard: &mut View, token: Option<Token>, reach: Reach<'_>| {
@@ -212,7 +216,11 @@ impl Core {
 
     /// Returns the tokens of a small transaction that writes and spans cores, and otherwise none.
     fn group_tokens(&self, transaction: &Transaction) -> SmallVec<[Token; 4]> {
-        if transaction.access() == Access::Read || transaction.memory_bytes() > MEMBER_BYTES_MAX {
+        // The writes of a group cannot be attributed to its members.
+        if transaction.access() == Access::Read
+            || transaction.memory_bytes() > MEMBER_BYTES_MAX
+            || transaction.noloop_client != 0
+        {
             return SmallVec::new();
         }
         let keys = transaction.keys().take(MEMBER_KEY_COUNT_MAX + 1);

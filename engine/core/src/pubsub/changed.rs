@@ -118,7 +118,7 @@ impl ChangedKeys {
     /// Sets the client that makes the next changes and does not want invalidations for them, or 0
     /// for none.
     #[inline]
-    pub fn set_noloop_client(&self, client: u64) {
+    pub(crate) fn set_noloop_client(&self, client: u64) {
         self.noloop_client.set(client);
     }
 

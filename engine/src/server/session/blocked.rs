@@ -207,8 +207,9 @@ impl Session {
     fn send_attempt(
         &mut self,
         state: &mut ServerState,
-        request: Transaction,
+        mut request: Transaction,
     ) -> Option<Completed<Vec<u8>>> {
+        request.noloop_client = self.client.noloop_id();
         let reply_position = self.reply_position(ATTEMPT);
         if !state.is_replicated() {
             let done = state.core.try_run(&request);

@@ -203,6 +203,16 @@ impl Client {
         self.tracking.as_ref().map_or(-1, |it| it.redirect.unwrap_or(0).cast_signed())
     }
 
+    /// Returns its ID if it wants no invalidations for its own writes. Otherwise returns 0, which
+    /// matches no client.
+    #[inline]
+    pub(super) fn noloop_id(&self) -> u64 {
+        match &self.tracking {
+            Some(tracking) if tracking.skips_own_writes => self.id,
+            _ => 0,
+        }
+    }
+
     pub(crate) const fn is_subscribed(&self) -> bool {
         !matches!(self.subscription_counts, [0, 0, 0])
     }

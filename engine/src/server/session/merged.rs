@@ -90,7 +90,7 @@ impl Session {
         }
         let mut first = Box::<Transaction>::default();
         first.push(command, original, args);
-        (first.protocol, first.permissions) = (self.client.protocol, self.permissions());
+        self.attribute(&mut first);
         self.merged = Some((first, reply_position));
         if self.client.reply_mode != ReplyMode::On {
             self.flush_merged(state);

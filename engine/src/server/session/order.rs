@@ -224,14 +224,12 @@ impl Session {
             return false;
         }
         let started_at = std::time::Instant::now();
-        state.core.shards.changed_keys().set_noloop_client(header.noloop_client);
         self.start_part_of(
             state,
             *header,
             &args.iter().map(Vec::as_slice).collect::<Args<'_>>(),
             *sequence,
         );
-        state.core.shards.changed_keys().set_noloop_client(0);
         state.core.budget().add_time(started_at.elapsed());
         held.requests.pop().is_some()
     }

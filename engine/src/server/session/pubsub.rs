@@ -216,12 +216,6 @@ impl Session {
             }
             Some(_) => {}
         }
-        // Completing a transaction may run the writes of other clients, which must not be
-        // attributed to this one.
-        let is_direct_write = matches!(command.run, Run::Key(_) | Run::PerKey(_) | Run::Once);
-        let writer = if is_direct_write { header.noloop_client } else { 0 };
-        state.core.shards.changed_keys().set_noloop_client(writer);
         self.admit(state, header, command, args, request_bytes);
-        state.core.shards.changed_keys().set_noloop_client(0);
     }
 }

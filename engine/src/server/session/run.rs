@@ -159,18 +159,13 @@ impl Session {
 
     #[inline]
     pub(super) fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
-        // Client IDs start at 1, so 0 matches no client.
-        let noloop_client = match &self.client.tracking {
-            Some(tracking) if tracking.skips_own_writes => self.client.id,
-            _ => 0,
-        };
         RequestHeader {
             command,
             protocol: self.client.protocol,
             token,
             level: self.client.consistency,
             client: self.client.id,
-            noloop_client,
+            noloop_client: self.client.noloop_id(),
         }
     }
 

@@ -28,8 +28,7 @@ pub(super) fn count_failure(
 impl Session {
     /// Starts a transaction that the executor cannot run as a whole.
     pub(super) fn run_split(&mut self, state: &mut ServerState, mut transaction: Transaction) {
-        (transaction.protocol, transaction.permissions) =
-            (self.client.protocol, self.permissions());
+        self.attribute(&mut transaction);
         let mut split = Split::new(&transaction, state.cluster_key());
         if self.is_muted() {
             split.discard_replies();

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use gridkv_cluster::Token;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::listing;
 use gridkv_core::commands::scripts::functions::failed_invocation;
@@ -234,8 +233,7 @@ impl Session {
             return;
         }
         let mut transaction = Transaction::single(command, args);
-        transaction.permissions = self.permissions();
-        transaction.protocol = self.client.protocol;
+        self.attribute(&mut transaction);
         self.record_affinity(state, transaction.keys().next());
         let reply_position = self.defer_barrier(state, &[]);
         state.core.submit(Submission::Transaction(transaction, reply_position));
@@ -250,12 +248,17 @@ impl Session {
     ) -> bool {
         let (permissions, protocol) = (self.permissions(), self.client.protocol);
         let permissions = permissions.as_deref();
-        let writer = self.header(command, Token::MIN).noloop_client;
-        state.core.shards.changed_keys().set_noloop_client(writer);
+        let noloop_client = self.client.noloop_id();
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let done = state.core.try_run(AtomicRequest { command, args, protocol, permissions, out });
-        state.core.shards.changed_keys().set_noloop_client(0);
+        let done = state.core.try_run(AtomicRequest {
+            command,
+            args,
+            protocol,
+            permissions,
+            noloop_client,
+            out,
+        });
         let Some(Completed { hold, .. }) = done else { return false };
         self.complete_atomic(state, reply_start, hold);
         true
@@ -296,6 +299,13 @@ impl Session {
         self.complete_local(state, start, PartOutcome::Reply, hold);
     }
 
+    /// Gives a transaction the context of this client.
+    pub(super) fn attribute(&self, transaction: &mut Transaction) {
+        transaction.permissions = self.permissions();
+        transaction.protocol = self.client.protocol;
+        transaction.noloop_client = self.client.noloop_id();
+    }
+
     /// Returns the permissions that apply to the client's scripts, or `None` if they are
     /// unrestricted.
     pub(super) fn permissions(&self) -> Option<Arc<dyn PermissionCheck>> {
@@ -318,8 +328,7 @@ impl Session {
         if needs_replicas || !transaction.is_executable() {
             return self.run_in_parts(state, transaction);
         }
-        transaction.permissions = self.permissions();
-        transaction.protocol = self.client.protocol;
+        self.attribute(&mut transaction);
         self.record_affinity(state, transaction.keys().next());
         let Some(Completed { result, hold }) = state.core.try_run(&transaction) else {
             let reply_position = self.defer_barrier(state, &[]);

@@ -123,8 +123,14 @@ impl Connection {
         let parsed = self.parse(line);
         let (command, args) = (parsed.command, parsed.args());
         self.send(|node, slot, out| {
-            let request =
-                AtomicRequest { command, args: &args, protocol: PROTOCOL, permissions: None, out };
+            let request = AtomicRequest {
+                command,
+                args: &args,
+                protocol: PROTOCOL,
+                permissions: None,
+                noloop_client: 0,
+                out,
+            };
             let done = node.core(self.core).try_run(request);
             if done.is_none() {
                 node.core(self.core)
