@@ -15,6 +15,7 @@
 //!
 //! Each module imports only from those below it.
 //!
+//! - `session`: one client connection: bytes in, replies out
 //! - [`machine`]: the core, its queues, and forwarding to other cores
 //! - [`replication`]: drives the protocols of `gridkv-cluster`
 //! - [`transaction`]: locks, and commits over several shards
@@ -53,6 +54,8 @@ pub mod replies;
 pub mod reply_to;
 pub mod resp;
 pub mod scan;
+#[cfg(feature = "commands")]
+pub mod session;
 pub mod shard;
 
 pub mod exec;

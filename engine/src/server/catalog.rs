@@ -115,8 +115,9 @@ impl ServerCore {
             Standing::Isolated => state.shared.users.set_outdated(),
             Standing::Waiting => {}
         }
-        let was_waiting = std::mem::replace(&mut state.awaits_users, standing == Standing::Waiting);
-        if was_waiting && !state.awaits_users {
+        let was_waiting =
+            std::mem::replace(&mut state.context.awaits_users, standing == Standing::Waiting);
+        if was_waiting && !state.context.awaits_users {
             server.resume_blocked(state);
             server.wake_stalled(state);
         }

@@ -8,23 +8,22 @@ use std::time::Duration;
 
 use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Instant, Now};
-use gridkv_core::account::{ClientMemory, UnreadReplies};
+use gridkv_core::account::UnreadReplies;
 use gridkv_core::commands::scripts::cache::ScriptCache;
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::replication::LookupStats;
+use gridkv_core::session::SessionContext;
 use gridkv_net::ring::DataRing;
 
 use super::Server;
-use super::blocked_state::BlockedClients;
 use super::commands::cluster::sentinel::{Demotion, SwitchAnnouncer};
 use super::connection::accept::{ClientSocket, post_or_return};
 use super::connection::affinity::MovedClient;
 use super::connection::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
 use super::functions::FunctionCache;
-use super::session::ParsedBatch;
 use super::shared::ServerNode;
 use super::state::ServerState;
 use crate::config::Idle;
@@ -79,8 +78,7 @@ impl Driver for ServerCore {
         let directory = Arc::clone(&node.pubsub.directory);
         let shared: Arc<ServerNode> = shared.expect("the server plugin has opened the node");
         let state = ServerState {
-            client_memory: ClientMemory::default(),
-            unread: unread.clone(),
+            context: SessionContext::new(unread.clone()),
             cluster,
             client_pause: None,
             feed: Feed::new(
@@ -90,15 +88,12 @@ impl Driver for ServerCore {
                 base.core.budget().clone(),
                 base.settings.keyspace_events,
             ),
-            blocked: BlockedClients::default(),
+            recheck_at: None,
             scripts: ScriptCache::default(),
             functions: FunctionCache::default(),
             awaits_catalog: base.is_replicated(),
             user_lease: UserLease::default(),
-            awaits_users: false,
             delay_logged_at: None,
-            batch: ParsedBatch::new(),
-            known_token: None,
             checked_delay: None,
             shared,
             base,
@@ -217,7 +212,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn has_work(&self) -> bool {
-        self.server.has_work() || self.state.blocked.has_work()
+        self.server.has_work() || self.state.context.blocked.has_work()
     }
 
     #[inline]
@@ -228,7 +223,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn has_notifications(&self) -> bool {
-        self.state.feed.has_work(&self.state.settings) && !self.state.awaits_users
+        self.state.feed.has_work(&self.state.settings) && !self.state.context.awaits_users
     }
 
     fn is_drained(&mut self) -> bool {
@@ -238,8 +233,12 @@ impl Driver for ServerCore {
     #[inline]
     fn poll_timeout(&self) -> Option<Instant> {
         let cluster = self.state.cluster.as_ref().and_then(|it| it.poll_timeout());
-        let deadline =
-            self.server.uncork_at().into_iter().chain(self.state.blocked.next_deadline()).min();
+        let deadline = self
+            .server
+            .uncork_at()
+            .into_iter()
+            .chain(self.state.context.blocked.next_deadline())
+            .min();
         let due_in = deadline.map(|at| at.saturating_duration_since(self.state.now));
         cluster.into_iter().chain(due_in.map(|it| self.state.instant() + it)).min()
     }
@@ -265,7 +264,7 @@ impl Driver for ServerCore {
         metrics.client_count = self.server.client_count() as u64;
         metrics.data_client_count = self.server.data_client_count() as u64;
         metrics.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
-        metrics.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
+        metrics.unread_bytes = (self.state.context.unread.bytes() + shared_bytes) as u64;
     }
 }
 

@@ -15,7 +15,6 @@
 
 pub(crate) mod admin;
 mod audit;
-mod blocked_state;
 mod catalog;
 pub(crate) mod commands;
 pub(crate) mod connection;
@@ -24,7 +23,6 @@ pub(crate) mod driver;
 pub(crate) mod feed;
 mod files;
 mod functions;
-mod held_state;
 mod metrics;
 pub(crate) mod plugin;
 mod rewrite;
@@ -43,12 +41,13 @@ use gridkv_core::account::UnreadReplies;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::ReplyBatch;
-use gridkv_core::reply_to::{LONG_REPLY_BYTES, PartOutcome, ReplyPosition};
+use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
+use gridkv_core::session::{Host as _, deliver_owned_part, deliver_part};
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 
 use self::connection::batch_sizer::BatchSizer;
-use self::session::{Client, Pause, Phase, Session};
+use self::session::{Client, Pause, Phase, Session, await_return_path, unblock_if_closing};
 use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::PreAuth;
 use crate::server::state::ServerState;
@@ -246,7 +245,7 @@ impl Server {
             && let Some(id) = ready.next()
         {
             if let Some(session) = self.session_mut(id) {
-                session.is_ready = false;
+                session.transport.is_ready = false;
             }
             self.serve(state, id);
         }
@@ -259,7 +258,7 @@ impl Server {
     /// Serves a connection from its buffered input.
     fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
-        if session.is_handshaking() {
+        if session.transport.is_handshaking() {
             return self.put_back(session);
         }
         self.input_bytes -= session.input.len();
@@ -280,7 +279,7 @@ impl Server {
         // Read from the socket only while the session needs input. During the TLS handshake,
         // `queue_handshake` controls reading instead.
         let should_pause = !needs_input || session.is_moving;
-        if session.is_paused != should_pause && !session.is_handshaking() {
+        if session.is_paused != should_pause && !session.transport.is_handshaking() {
             session.is_paused = should_pause;
             if should_pause { self.ring.pause(id) } else { self.ring.resume(id) }
         }
@@ -290,7 +289,7 @@ impl Server {
             Pause::Blocked | Pause::CoreFull | Pause::UnreadLimit => {
                 self.awaits_capacity |= pause != Pause::Blocked;
                 self.awaits_slow_readers |= pause == Pause::UnreadLimit;
-                if !std::mem::replace(&mut session.is_stalled, true) {
+                if !std::mem::replace(&mut session.transport.is_stalled, true) {
                     self.stalled.push(id);
                 }
             }
@@ -300,13 +299,13 @@ impl Server {
     }
 
     fn make_ready(&mut self, session: &mut Session) {
-        if !std::mem::replace(&mut session.is_ready, true) {
+        if !std::mem::replace(&mut session.transport.is_ready, true) {
             self.ready.push(session.connection);
         }
     }
 
     fn queue_flush(&mut self, session: &mut Session) {
-        if !std::mem::replace(&mut session.is_in_flush_queue, true) {
+        if !std::mem::replace(&mut session.transport.is_in_flush_queue, true) {
             self.flush_queue.push(session.connection);
         }
     }
@@ -318,7 +317,7 @@ impl Server {
             self.put_back(session);
             return self.serve(state, id);
         }
-        let has_output = session.replies.has_output() || session.has_tls_output();
+        let has_output = session.replies.has_output() || session.transport.has_tls_output();
         if has_output || session.phase != Phase::Serving || session.is_eof {
             self.queue_flush(&mut session);
         }
@@ -328,7 +327,7 @@ impl Server {
     fn on_eof(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
         session.is_eof = true;
-        session.client.liveness.mark_half_closed(self.tick_started_at);
+        session.transport.liveness.mark_half_closed(self.tick_started_at);
         // A session that is waiting for replies or has yielded may still have complete requests.
         if !session.is_paused {
             self.input_bytes -= std::mem::take(&mut session.input).len();
@@ -339,14 +338,14 @@ impl Server {
 
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
-        session.client.liveness.mark_disconnected();
+        session.transport.liveness.mark_disconnected();
         if state.is_replicated() && (session.is_paused || !session.is_drained()) {
             self.departed.push(session.client.id);
         }
         session.detach();
         session.release_withheld(state);
-        session.await_return_path(state);
-        session.unblock_if_closing(state);
+        await_return_path(&mut session, state);
+        unblock_if_closing(&mut session, state);
         self.flush_detached(state, session);
     }
 
@@ -354,14 +353,14 @@ impl Server {
     fn flush_detached(&mut self, state: &mut ServerState, mut session: Box<Session>) {
         let is_done = !session.has_accepted_work();
         if is_done && !state.feed.unsubscribe_some(session.client.id) {
-            if let Some(path) = &mut session.return_path {
+            if let Some(path) = &mut session.transport.return_path {
                 path.reclaim(state.port());
             }
             return self.forget(state, &session);
         }
         let had_output = session.replies.has_output();
         session.replies.discard_output();
-        if is_done || had_output || session.private_bytes() < session.charged_bytes {
+        if is_done || had_output || session.private_bytes() < session.transport.charged_bytes {
             self.make_ready(&mut session);
         }
         self.put_back(session);
@@ -370,11 +369,11 @@ impl Server {
     /// Removes a session that was taken from the accounts of this core.
     fn forget(&mut self, state: &mut ServerState, session: &Session) {
         state.feed.remove(session.client.id);
-        session.abandon_blocked(state);
+        session::wait::abandon(session, state);
         self.input_bytes -= session.input.len();
-        self.pre_auth_bytes -= session.pre_auth_bytes;
+        self.pre_auth_bytes -= session.transport.pre_auth_bytes;
         self.unauthenticated.remove(session.connection);
-        self.unread.replace(session.charged_bytes, 0);
+        self.unread.replace(session.transport.charged_bytes, 0);
         self.session_count -= 1;
         state.shared.loads[state.id].remove_client();
     }
@@ -387,25 +386,7 @@ impl Server {
         chunks: Vec<Vec<u8>>,
     ) {
         let Some(mut session) = self.take_session(reply_position.connection.into()) else { return };
-        state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
-        if reply_position.sequence >= blocked_state::FIRST_PART {
-            session.deliver_unqueued(
-                state,
-                reply_position.sequence,
-                PartOutcome::Reply,
-                &chunks.concat(),
-            );
-            return self.put_back_or_close(state, session, 0);
-        }
-        let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
-        if has_failed && session.withhold(state, reply_position.sequence, &chunks[0]) {
-            return self.put_back_or_close(state, session, 0);
-        }
-        let (request_start, reply_bytes) = session.deliver_chunks(reply_position.sequence, chunks);
-        if has_failed {
-            state.recorder.requests.count_failure(&request_start);
-        }
-        state.record_completion(request_start, reply_bytes, &session.client);
+        let reply_bytes = session.deliver_chunks(state, reply_position.sequence, chunks);
         self.put_back_or_close(state, session, reply_bytes);
     }
 
@@ -437,16 +418,7 @@ impl Server {
         let (mut next, mut longest_bytes) = (Some((reply_position, part, bytes)), 0);
         while let Some((ReplyPosition { connection, sequence }, part, bytes)) = next {
             longest_bytes = longest_bytes.max(bytes.len());
-            let is_long = part == PartOutcome::Reply && bytes.len() >= LONG_REPLY_BYTES;
-            match session.as_deref_mut() {
-                Some(session) if is_long && sequence < blocked_state::FIRST_PART => {
-                    session.deliver_long(state, sequence, bytes);
-                }
-                session => {
-                    deliver_part(state, session, sequence, part, &bytes);
-                    state.core.recycle_reply(bytes);
-                }
-            }
+            deliver_owned_part(state, session.as_deref_mut(), sequence, part, bytes);
             next = state.core.poll_reply_part(connection);
         }
         if let Some(session) = session {
@@ -531,8 +503,8 @@ impl Server {
         if let Some(session) = self.session_mut(id)
             && session.is_paused
             && (session.can_resume(state)
-                || (!session.is_stalled
-                    && (state.awaits_users || session.awaits_slow_readers(state))))
+                || (!session.transport.is_stalled
+                    && (state.context.awaits_users || session.awaits_slow_readers(state))))
         {
             self.resume(state, id);
         }
@@ -571,7 +543,7 @@ impl Server {
             count += 1;
             session.is_dismissed = true;
             session.begin_close();
-            if !std::mem::replace(&mut session.is_in_flush_queue, true) {
+            if !std::mem::replace(&mut session.transport.is_in_flush_queue, true) {
                 self.flush_queue.push(session.connection);
             }
         }
@@ -589,12 +561,12 @@ impl Server {
     /// Puts back a session that was taken, and accounts for its unread replies.
     fn put_back(&mut self, mut session: Box<Session>) {
         let unread_bytes = session.private_bytes();
-        if session.charged_bytes == 0 && unread_bytes > 0 {
+        if session.transport.charged_bytes == 0 && unread_bytes > 0 {
             // The client had no unread output until now, so its stall timer starts here.
-            session.output_progress_at = self.tick_started_at;
+            session.transport.output_progress_at = self.tick_started_at;
         }
-        self.unread.replace(session.charged_bytes, unread_bytes);
-        session.charged_bytes = unread_bytes;
+        self.unread.replace(session.transport.charged_bytes, unread_bytes);
+        session.transport.charged_bytes = unread_bytes;
         self.track_pre_auth(&mut session);
         let id = session.connection;
         if session.is_detached {
@@ -612,28 +584,5 @@ impl Server {
     fn take_session(&mut self, id: ConnectionId) -> Option<Box<Session>> {
         let session = self.sessions.get_mut(id.slot())?.take_if(|it| it.connection == id);
         session.or_else(|| self.detached.remove(&id))
-    }
-}
-
-/// Delivers part of a reply. Its messages are published even if the client has disconnected.
-#[inline(always)]
-fn deliver_part(
-    state: &mut ServerState,
-    mut session: Option<&mut Session>,
-    sequence: u64,
-    part: PartOutcome,
-    mut bytes: &[u8],
-) {
-    if part == PartOutcome::Failed {
-        state.counters.errors.count(bytes);
-    } else {
-        bytes = match &mut session {
-            Some(session) => session.publish_attached(state, bytes),
-            None => state.publish_attached(bytes),
-        };
-        state.counters.errors.count_reply(bytes);
-    }
-    if let Some(session) = session {
-        session.deliver(state, sequence, part, bytes);
     }
 }

@@ -75,11 +75,4 @@ impl ErrorCounts {
         self.counts[index.unwrap_or(CODES.len() - 1)] += u64::from(count);
         self.total += u64::from(count);
     }
-
-    /// Counts an encoded reply if it is an error.
-    pub(crate) fn count_reply(&mut self, reply: &[u8]) {
-        if let Some(text) = reply.strip_prefix(b"-") {
-            self.count(text);
-        }
-    }
 }

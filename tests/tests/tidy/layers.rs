@@ -40,6 +40,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
     (
         "engine/core",
         &[
+            "session",
             "machine",
             "replication",
             "transaction",

@@ -318,6 +318,12 @@ impl Core {
         !self.outputs.is_empty() || self.branches.has_runnable() || self.slot_order.has_work()
     }
 
+    /// Returns the index of the core in its node.
+    #[inline]
+    pub const fn id(&self) -> usize {
+        self.id
+    }
+
     /// Returns the work budget of the current iteration.
     #[inline]
     pub const fn budget(&self) -> &WorkBudget {

@@ -118,7 +118,7 @@ fn is_safe_host(host: &str, config: &Config) -> bool {
 /// Authenticates the request's credentials and checks the user's permission for its method.
 fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Rejection> {
     // Like a client's request, a change of the cluster waits for the lease on the users.
-    let awaits_users = |core: &mut ServerCore| core.state.awaits_users;
+    let awaits_users = |core: &mut ServerCore| core.state.context.awaits_users;
     while request.method == Method::Post
         && block_on(handle.caller().on_core(0, awaits_users)) == Ok(true)
     {

@@ -23,12 +23,11 @@ use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Protocol, Reply};
+use gridkv_core::session::{FIRST_PART, parse_level};
 
 use self::keys::reads::join_all;
 use self::scope::TaskClient;
@@ -37,7 +36,6 @@ use crate::api::handle::Handle;
 use crate::peers::calls;
 use crate::runtime::executor::Priority;
 use crate::runtime::tasks::ReplyChunks;
-use crate::server::blocked_state::FIRST_PART;
 use crate::server::state::ServerState;
 
 type Result<T = (), E = Failure> = std::result::Result<T, E>;
@@ -123,18 +121,4 @@ impl TaskCall {
         chunks.push(reply);
         chunks
     }
-}
-
-/// Parses a consistency level: a name or a number of replicas.
-pub(crate) fn parse_level(arg: &[u8]) -> Result<Level> {
-    let count = || text(arg).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
-    Ok(match arg {
-        _ if is_keyword(arg, "one") => Level::One,
-        _ if is_keyword(arg, "quorum") => Level::Quorum,
-        _ if is_keyword(arg, "all") => Level::All,
-        _ if is_keyword(arg, "linearizable") => Level::Linearizable,
-        _ => Level::Count(count().ok_or_else(|| {
-            Failure::text("ERR expected one, quorum, all, linearizable or a number of replicas")
-        })?),
-    })
 }

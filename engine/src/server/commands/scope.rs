@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::User;
+use gridkv_core::session::Watches;
 
 use super::cluster::mode::Expectation;
-use super::transactions::Watches;
 use crate::peers::redis_view::router::{CorePort, Router};
 use crate::peers::redis_view::slot_map::{Role, SlotScope};
 

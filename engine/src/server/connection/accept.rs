@@ -12,7 +12,7 @@ use crate::config::{ClientAddress, ClientCertificates};
 use crate::peers::redis_view::router::CorePort;
 use crate::runtime::mailbox::{Message, Port};
 use crate::server::Server;
-use crate::server::session::{Client, Session};
+use crate::server::session::{Session, Transport, new_client};
 use crate::server::state::ServerState;
 
 /// The reply to remote clients in protected mode.
@@ -98,18 +98,18 @@ impl Server {
         let id = self.ring.adopt(socket);
         let client_id = state.shared.next_client_id.fetch_add(1, Ordering::Relaxed);
         let mut client =
-            Client::new(client_id, &state.shared.users, state.now, address, local_address);
+            new_client(client_id, &state.shared.users, state.now, address, local_address);
         client.core_port = core_port;
         client.is_tls = is_tls;
         let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_tls);
         let tls = tls_listener.map(|tls_listener| tls_listener.accept(state.now));
-        self.insert_session(Box::new(Session::new(client, id, tls, state.now)));
+        self.insert_session(Box::new(Session::new(client, id, Transport::new(tls, state.now))));
     }
 
     pub(super) fn insert_session(&mut self, mut session: Box<Session>) {
         let id = session.connection;
-        let sender = self.ring.remote_sender(id).filter(|_| session.tls.is_none());
-        session.return_path = sender.map(|it| SocketPath::new(it, self.tick_started_at));
+        let sender = self.ring.remote_sender(id).filter(|_| session.transport.tls.is_none());
+        session.transport.return_path = sender.map(|it| SocketPath::new(it, self.tick_started_at));
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gridkv_core::error::Error;
+use gridkv_core::session::Input;
 
 use super::accept::post_or_return;
-use super::input::Input;
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::CallTarget;
 use crate::runtime::sockets::tls::TlsConnection;
-use crate::server::session::{Client, ClientProfile, Phase, Session};
+use crate::server::session::{Client, ClientProfile, Phase, Session, Transport};
 use crate::server::shared::CoreLoad;
 use crate::server::state::ServerState;
 use crate::server::{PendingMove, Server};
@@ -49,12 +49,14 @@ impl Server {
     /// Starts draining a connection, if it may move to `core`.
     #[cold]
     pub(super) fn begin_move(&mut self, state: &ServerState, session: &mut Session, core: usize) {
-        if session.is_moving || state.now < session.next_move_at || !may_move(state, session, core)
+        if session.is_moving
+            || state.now < session.transport.next_move_at
+            || !may_move(state, session, core)
         {
             return;
         }
         let connection = session.connection;
-        session.next_move_at = state.now + RETRY_INTERVAL;
+        session.transport.next_move_at = state.now + RETRY_INTERVAL;
         (session.is_moving, session.is_paused) = (true, true);
         self.ring.pause(connection);
         self.moves.push(PendingMove { connection, core, deadline: state.now + DRAIN_TIMEOUT });
@@ -94,7 +96,7 @@ impl Server {
         core: usize,
     ) {
         self.forget(state, &session);
-        let Session { client, tls, input, .. } = session;
+        let Session { client, transport: Transport { tls, .. }, input, .. } = session;
         let client = MovedClient { socket, profile: client.profile, tls, input: input.to_vec() };
         let loads = &state.shared.loads;
         loads[core].add_client();
@@ -111,7 +113,8 @@ impl Server {
     pub(crate) fn on_moved(&mut self, state: &ServerState, moved: MovedClient) {
         let MovedClient { socket, profile, tls, input } = moved;
         let id = self.ring.adopt(socket);
-        let mut session = Box::new(Session::new(Client::from(profile), id, tls, state.now));
+        let mut session =
+            Box::new(Session::new(Client::from(profile), id, Transport::new(tls, state.now)));
         self.input_bytes += input.len();
         session.input = Input::Growing(input);
         if self.is_stopping {
@@ -119,7 +122,7 @@ impl Server {
         }
         // The input may hold complete requests, which must be served before the end of the input is
         // handled.
-        (session.is_ready, session.is_paused) = (true, true);
+        (session.transport.is_ready, session.is_paused) = (true, true);
         self.ring.pause(id);
         self.ready.push(id);
         self.insert_session(session);
@@ -131,6 +134,7 @@ fn may_move(state: &ServerState, session: &Session, core: usize) -> bool {
     let average = loads.iter().map(CoreLoad::client_count).sum::<usize>() / loads.len();
     session.phase == Phase::Serving
         && !session.is_eof
+        && session.client.core_port.is_none()
         && session.client.is_movable()
         && !session.publisher.has_published()
         && !state.feed.is_redirect_target(session.client.id)

@@ -4,7 +4,6 @@ pub(crate) mod accept;
 pub(crate) mod affinity;
 pub(crate) mod batch_sizer;
 mod departures;
-pub(crate) mod input;
 mod output;
 pub(crate) mod pre_auth;
 mod receive;

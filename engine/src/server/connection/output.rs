@@ -10,8 +10,9 @@ use bytes::Bytes;
 use gridkv_core::machine::QueueLengths;
 use gridkv_net::ring::ConnectionId;
 
+use super::tls::take_tls_output;
 use crate::runtime::state::CoreState;
-use crate::server::session::{Phase, Session};
+use crate::server::session::{Phase, Session, await_return_path, unblock_if_closing};
 use crate::server::state::ServerState;
 use crate::server::{Cork, Server};
 use crate::telemetry::requests::HeldRequests;
@@ -50,12 +51,12 @@ impl Server {
         for index in 0..count {
             let id = self.flush_queue[index];
             let Some(mut session) = self.take_session(id) else { continue };
-            session.is_in_flush_queue = false;
+            session.transport.is_in_flush_queue = false;
             if let Some(core) = session.affinity.take_winner() {
                 self.begin_move(state, &mut session, core);
             }
-            session.await_return_path(state);
-            session.unblock_if_closing(state);
+            await_return_path(&mut session, state);
+            unblock_if_closing(&mut session, state);
             if session.is_detached {
                 self.flush_detached(state, session);
                 continue;
@@ -91,7 +92,7 @@ impl Server {
         if self.ring.is_sending(id) {
             return None;
         }
-        if let Some(output) = session.take_tls_output() {
+        if let Some(output) = take_tls_output(session) {
             return Some(output);
         }
         if !session.replies.has_output() {
@@ -109,12 +110,12 @@ impl Server {
             return None;
         }
         if output.is_empty() {
-            register_wal_wait(state, session);
+            session.await_log(state);
             return None;
         }
         state.counters.output_bytes += output.len() as u64;
-        session.output_progress_at = state.now;
-        let output = session.encrypt(output);
+        session.transport.output_progress_at = state.now;
+        let output = session.transport.encrypt(output);
         if output.is_empty() {
             // The TLS handshake failed, so the client cannot be sent a reason.
             self.ring.close(id);
@@ -163,7 +164,7 @@ impl Server {
         }
         if let Some(mut session) = self.take_session(id) {
             (session.sending_bytes, session.sending_referenced_bytes) = (0, 0);
-            session.output_progress_at = state.now;
+            session.transport.output_progress_at = state.now;
             self.put_back(session);
         }
         self.resume(state, id);
@@ -171,12 +172,12 @@ impl Server {
 
     /// Returns true if the session's output should wait for replies from other cores.
     fn cork(&mut self, session: &mut Session, now: Instant) -> bool {
-        let is_new = session.corked_until.is_none();
-        let sequence = session.corked_until.or_else(|| session.last_forwarded.take());
-        session.corked_until = sequence.filter(|it| {
+        let is_new = session.transport.corked_until.is_none();
+        let sequence = session.transport.corked_until.or_else(|| session.last_forwarded.take());
+        session.transport.corked_until = sequence.filter(|it| {
             session.replies.is_queued(*it) && session.replies.len() < CORKED_BYTES_MAX
         });
-        let Some(sequence) = session.corked_until else { return false };
+        let Some(sequence) = session.transport.corked_until else { return false };
         if is_new {
             self.corked.push_back(Cork {
                 connection: session.connection,
@@ -191,13 +192,13 @@ impl Server {
     fn expire_corks(&mut self, now: Instant) {
         while let Some(&Cork { connection, sequence, deadline }) = self.corked.front() {
             if let Some(session) = self.session_mut(connection)
-                && session.corked_until == Some(sequence)
+                && session.transport.corked_until == Some(sequence)
             {
                 if now < deadline {
                     return;
                 }
-                (session.corked_until, session.last_forwarded) = (None, None);
-                if !std::mem::replace(&mut session.is_in_flush_queue, true) {
+                (session.transport.corked_until, session.last_forwarded) = (None, None);
+                if !std::mem::replace(&mut session.transport.is_in_flush_queue, true) {
                     self.flush_queue.push(connection);
                 }
             }
@@ -235,7 +236,7 @@ impl Server {
             referenced_bytes += value.len();
             parts.push(value);
         }
-        if let Some(tls) = &mut session.tls {
+        if let Some(tls) = &mut session.transport.tls {
             parts.iter_mut().for_each(|part| *part = tls.encrypt(part).into());
             referenced_bytes = 0;
         }
@@ -243,7 +244,7 @@ impl Server {
             return self.ring.close(session.connection);
         }
         state.counters.output_bytes += bytes as u64;
-        session.output_progress_at = state.now;
+        session.transport.output_progress_at = state.now;
         (session.sending_bytes, session.sending_referenced_bytes) = (bytes, referenced_bytes);
         self.ring.send_parts(session.connection, parts);
     }
@@ -263,13 +264,4 @@ fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     let output = session.replies.take_output(|hold| core.shards.hold_state(hold), on_release);
     state.log_if_delayed(longest_wait, &[b"(writes that waited for the disk)"], &session.client);
     output
-}
-
-/// Registers the WAL sync that a connection's output is waiting for.
-fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
-    let Some(hold) = session.replies.first_hold() else { return };
-    if session.awaited_hold != Some(hold) {
-        session.awaited_hold = Some(hold);
-        state.core.hold_connection(hold, session.connection.into());
-    }
 }

@@ -14,9 +14,9 @@
 use std::time::Instant;
 
 use gridkv_core::resp::failure::Failure;
+use gridkv_core::session::Input;
 use gridkv_net::ring::ConnectionId;
 
-use super::input::Input;
 use super::tls::HANDSHAKE_TIMEOUT;
 use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
 use crate::server::Server;
@@ -43,12 +43,12 @@ impl Server {
     pub(crate) fn track_pre_auth(&mut self, session: &mut Session) {
         let is_pre_auth = !session.client.is_authenticated;
         let bytes = if is_pre_auth { session.input.len() } else { 0 };
-        self.pre_auth_bytes = self.pre_auth_bytes - session.pre_auth_bytes + bytes;
-        session.pre_auth_bytes = bytes;
-        if is_pre_auth == session.is_pre_auth {
+        self.pre_auth_bytes = self.pre_auth_bytes - session.transport.pre_auth_bytes + bytes;
+        session.transport.pre_auth_bytes = bytes;
+        if is_pre_auth == session.transport.is_pre_auth {
             return;
         }
-        session.is_pre_auth = is_pre_auth;
+        session.transport.is_pre_auth = is_pre_auth;
         let id = session.connection;
         if !is_pre_auth {
             self.unauthenticated.remove(id);

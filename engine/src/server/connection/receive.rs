@@ -6,10 +6,11 @@
 
 use gridkv_cluster::Token;
 use gridkv_core::resp::peek_key;
+use gridkv_core::session::Input;
 use gridkv_net::ring::{ConnectionId, ReceiveMode, Received};
 use smallvec::SmallVec;
 
-use super::input::Input;
+use super::tls::decrypt;
 use crate::server::session::{Pause, Session};
 use crate::server::state::ServerState;
 use crate::server::{KnownToken, Server};
@@ -53,12 +54,13 @@ impl Server {
             let (len, capacity, pause) = self.read_directly(state, &mut session);
             state.counters.input_bytes += len as u64;
             state.core.budget().add(len);
-            let may_continue = pause == Pause::NeedsInput && session.direct_reads_left > 0;
+            let may_continue =
+                pause == Pause::NeedsInput && session.transport.direct_reads_left > 0;
             if len < capacity || !may_continue || state.core.budget().is_spent() {
                 break pause;
             }
         };
-        if session.direct_reads_left == 0 {
+        if session.transport.direct_reads_left == 0 {
             self.ring.set_receive_mode(id, ReceiveMode::Buffered);
         }
         self.finish_receive(session, previous_len, pause);
@@ -75,14 +77,14 @@ impl Server {
         {
             let len = self.ring.read(session.connection, buffer.spare());
             buffer.commit(len);
-            session.direct_reads_left = SHORT_READ_COUNT_MAX;
+            session.transport.direct_reads_left = SHORT_READ_COUNT_MAX;
             let pause = session.serve_buffered(state);
             session.prepare_large_value(state, &mut self.receive_pool);
             return (len, capacity, pause);
         }
         let mut buffer = [0; SHORT_READ_BYTES];
         let len = self.ring.read(session.connection, &mut buffer);
-        session.direct_reads_left = session.direct_reads_left.saturating_sub(1);
+        session.transport.direct_reads_left = session.transport.direct_reads_left.saturating_sub(1);
         (len, buffer.len(), session.receive(state, &buffer[..len], &mut self.receive_pool))
     }
 
@@ -96,16 +98,17 @@ impl Server {
         session.replies.acquire_buffer(&mut self.buffer_pool);
         let previous_len = session.input.len();
         if self.known_tokens.front().is_some_and(|it| it.connection == id) {
-            state.known_token = self.known_tokens.pop_front().map(|it| (it.address, it.token));
+            state.context.known_token =
+                self.known_tokens.pop_front().map(|it| (it.address, it.token));
         }
-        let pause = if session.is_handshaking() {
+        let pause = if session.transport.is_handshaking() {
             session.input.append(bytes, 0);
             Pause::NeedsInput
         } else {
-            let plaintext = session.decrypt(bytes);
+            let plaintext = decrypt(&mut session, bytes);
             session.receive(state, &plaintext, &mut self.receive_pool)
         };
-        state.known_token = None;
+        state.context.known_token = None;
         self.ring.recycle(received);
         self.finish_receive(session, previous_len, pause);
     }
@@ -118,12 +121,12 @@ impl Server {
         pause: Pause,
     ) {
         self.input_bytes = self.input_bytes - previous_len + session.input.len();
-        if matches!(session.input, Input::Large(_)) && session.tls.is_none() {
-            session.direct_reads_left = SHORT_READ_COUNT_MAX;
+        if matches!(session.input, Input::Large(_)) && session.transport.tls.is_none() {
+            session.transport.direct_reads_left = SHORT_READ_COUNT_MAX;
             self.ring.set_receive_mode(session.connection, ReceiveMode::Direct);
         }
         self.queue_handshake(&mut session);
-        let (id, has_hung_up) = (session.connection, session.has_close_notify());
+        let (id, has_hung_up) = (session.connection, session.transport.has_close_notify());
         self.reschedule(session, pause);
         if has_hung_up {
             self.on_eof(id);

@@ -3,9 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use gridkv_core::session::Host as _;
+
 use super::tls;
 use crate::server::Server;
-use crate::server::session::{Phase, Session};
+use crate::server::session::{Phase, Session, inactive_since};
 use crate::server::state::ServerState;
 
 /// Time after which a client that neither reads nor sends is disconnected, if the total size of
@@ -53,9 +55,9 @@ impl Server {
             let average = bytes / candidates.len();
             let index = (0..candidates.len())
                 .filter(|index| backlog(candidates[*index]) >= average)
-                .min_by_key(|index| candidates[*index].inactive_since())
+                .min_by_key(|index| inactive_since(candidates[*index]))
                 .expect("a client has at least the average");
-            if candidates[index].inactive_since() > cutoff {
+            if inactive_since(candidates[index]) > cutoff {
                 return;
             }
             let session = candidates.swap_remove(index);
@@ -83,8 +85,9 @@ impl Server {
         let mut waiting = std::mem::take(&mut self.stalled);
         waiting.retain(|&id| {
             let Some(session) = self.session_mut(id) else { return false };
-            session.is_stalled = !session.can_resume(state) && !session.can_resume_split(state);
-            if session.is_stalled {
+            session.transport.is_stalled =
+                !session.can_resume(state) && !session.can_resume_split(state);
+            if session.transport.is_stalled {
                 self.awaits_slow_readers |= session.awaits_slow_readers(state);
                 self.awaits_capacity = true;
                 return true;
@@ -117,12 +120,12 @@ impl Server {
             let id = session.connection;
             // A long reply that is read slowly also counts as progress.
             let unsent = self.ring.unsent_bytes(id);
-            if unsent != session.unsent_bytes {
-                session.unsent_bytes = unsent;
-                session.output_progress_at = now;
+            if unsent != session.transport.unsent_bytes {
+                session.transport.unsent_bytes = unsent;
+                session.transport.output_progress_at = now;
             }
             // A client that reads is not idle.
-            let inactive_for = now.saturating_duration_since(session.inactive_since());
+            let inactive_for = now.saturating_duration_since(inactive_since(session));
             if inactive_for > SHRINK_AFTER {
                 session.replies.shrink();
             }
@@ -137,7 +140,8 @@ impl Server {
                 && self.ring.is_sending(id);
             let is_linger_over = matches!(session.phase, Phase::Lingering(end) if end <= now);
             let age = now.saturating_duration_since(session.client.connected_at);
-            let is_handshake_overdue = session.is_handshaking() && age > tls::HANDSHAKE_TIMEOUT;
+            let is_handshake_overdue =
+                session.transport.is_handshaking() && age > tls::HANDSHAKE_TIMEOUT;
             if is_idle || is_handshake_overdue || is_linger_over || is_stuck {
                 session.abort(now);
                 self.ring.close(id);

@@ -12,7 +12,7 @@ use crate::config::TlsConfig;
 use crate::error::OpenError;
 use crate::runtime::sockets::tls::{Identity, TlsConnection, load_identity, user_names};
 use crate::server::Server;
-use crate::server::session::{Phase, Session};
+use crate::server::session::{Phase, Session, Transport};
 use crate::server::state::ServerState;
 
 /// Time allowed for the TLS handshake, and for authenticating.
@@ -60,9 +60,9 @@ impl Server {
         let Some(mut session) = self.take_session(id) else { return true };
         session.replies.acquire_buffer(&mut self.buffer_pool);
         let ciphertext = std::mem::take(&mut session.input);
-        let plaintext = session.decrypt(&ciphertext);
-        if !session.is_handshaking() {
-            session.authenticate_by_certificate(state);
+        let plaintext = decrypt(&mut session, &ciphertext);
+        if !session.transport.is_handshaking() {
+            authenticate_by_certificate(&mut session, state);
         }
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
@@ -75,7 +75,7 @@ impl Server {
     /// Queues a client that has new handshake data in its input buffer, and stops reading from it
     /// until that is handled.
     pub(super) fn queue_handshake(&mut self, session: &mut Session) {
-        if !session.is_handshaking() || session.input.is_empty() {
+        if !session.transport.is_handshaking() || session.input.is_empty() {
             return;
         }
         let id = session.connection;
@@ -88,32 +88,7 @@ impl Server {
     }
 }
 
-impl Session {
-    /// Authenticates a client as the user named in its certificate.
-    fn authenticate_by_certificate(&mut self, state: &ServerState) {
-        let name_field = state.settings.tls.user;
-        let names = self.tls.as_deref().map_or_else(Vec::new, |tls| user_names(tls, name_field));
-        let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_enabled);
-        if let Some(user) = names.iter().find_map(user) {
-            self.client.certificate_user = Some(user.name.clone());
-            self.client.user = user;
-            self.client.is_authenticated = true;
-        }
-    }
-
-    /// Decrypts received bytes, if the client uses TLS.
-    pub(super) fn decrypt<'b>(&mut self, bytes: &'b [u8]) -> Cow<'b, [u8]> {
-        let Some(tls) = &mut self.tls else { return Cow::Borrowed(bytes) };
-        let mut plaintext = Vec::with_capacity(bytes.len());
-        if self.phase == Phase::Serving
-            && let Err(error) = tls.decrypt(bytes, &mut plaintext)
-        {
-            tracing::debug!(client = %self.client.address, %error, "TLS failed");
-            self.phase = Phase::Closing;
-        }
-        Cow::Owned(plaintext)
-    }
-
+impl Transport {
     pub(crate) fn is_handshaking(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
@@ -135,16 +110,42 @@ impl Session {
     pub(crate) fn has_tls_output(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.has_output())
     }
+}
 
-    /// Takes the TLS output that is not part of a reply: handshake messages and the final close
-    /// notification, which is sent once.
-    pub(super) fn take_tls_output(&mut self) -> Option<Vec<u8>> {
-        let should_close = self.is_drained()
-            && (self.phase != Phase::Serving || (self.is_eof && self.input.is_empty()));
-        let tls = self.tls.as_mut()?;
-        if should_close {
-            tls.close();
-        }
-        tls.has_output().then(|| tls.take_output())
+/// Authenticates a client as the user named in its certificate.
+fn authenticate_by_certificate(session: &mut Session, state: &ServerState) {
+    let name_field = state.settings.tls.user;
+    let names =
+        session.transport.tls.as_deref().map_or_else(Vec::new, |tls| user_names(tls, name_field));
+    let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_enabled);
+    if let Some(user) = names.iter().find_map(user) {
+        session.client.certificate_user = Some(user.name.clone());
+        session.client.user = user;
+        session.client.is_authenticated = true;
     }
+}
+
+/// Decrypts received bytes, if the client uses TLS.
+pub(super) fn decrypt<'b>(session: &mut Session, bytes: &'b [u8]) -> Cow<'b, [u8]> {
+    let Some(tls) = &mut session.transport.tls else { return Cow::Borrowed(bytes) };
+    let mut plaintext = Vec::with_capacity(bytes.len());
+    if session.phase == Phase::Serving
+        && let Err(error) = tls.decrypt(bytes, &mut plaintext)
+    {
+        tracing::debug!(client = %session.client.address, %error, "TLS failed");
+        session.phase = Phase::Closing;
+    }
+    Cow::Owned(plaintext)
+}
+
+/// Takes the TLS output that is not part of a reply: handshake messages and the final close
+/// notification, which is sent once.
+pub(super) fn take_tls_output(session: &mut Session) -> Option<Vec<u8>> {
+    let should_close = session.is_drained()
+        && (session.phase != Phase::Serving || (session.is_eof && session.input.is_empty()));
+    let tls = session.transport.tls.as_mut()?;
+    if should_close {
+        tls.close();
+    }
+    tls.has_output().then(|| tls.take_output())
 }

@@ -4,7 +4,7 @@
 //! overtakes a read on another core, it therefore reaches the client after the value.
 
 use gridkv_cluster::model::token::database::name_of;
-use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
+use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::exec::text;
 use gridkv_core::pubsub::directory::Subscriber;
 use gridkv_core::pubsub::router::{ClientRef, Redirect};
@@ -12,6 +12,7 @@ use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::pubsub::{Entry, Topic, TopicKind};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Protocol, Reply};
+use gridkv_core::session::{Host as _, Tracking};
 use gridkv_net::ring::ConnectionId;
 
 use super::{Feed, FlushList, serving_session};
@@ -28,19 +29,6 @@ pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
 const KEY_LIST_BYTES_MAX: usize = 16 << 20;
 /// Estimated encoding overhead of one key in an invalidation.
 const KEY_OVERHEAD_BYTES: usize = 8;
-
-/// The part of a client's tracking [`Options`] that its session needs for each request.
-#[derive(Debug)]
-pub(crate) struct Tracking {
-    pub(crate) mode: Mode,
-    pub(crate) skips_own_writes: bool,
-    pub(crate) redirect: Option<u64>,
-    pub(crate) is_redirect_broken: bool,
-    /// Set by `CLIENT CACHING` for the next request or transaction.
-    pub(crate) has_caching_override: bool,
-    /// Accounts for the memory of the prefixes.
-    _charge: ClientCharge,
-}
 
 impl Feed {
     pub(crate) fn disable_tracking(&mut self, client: u64) {
@@ -148,7 +136,7 @@ impl Server {
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
             has_caching_override: false,
-            _charge: charge,
+            charge,
         };
         if client.tracking.replace(Box::new(tracking)).is_none() {
             state.feed.directory.add(&CHANGES_TOPIC, Subscriber::Client(state.base.id));

@@ -109,10 +109,11 @@ impl Server {
         reply_position: ReplyPosition,
         bytes: &'b [u8],
     ) -> &'b [u8] {
-        match self.session_mut(reply_position.connection.into()) {
-            Some(session) => session.publish_attached(state, bytes),
-            None => state.publish_attached(bytes),
-        }
+        gridkv_core::session::publish_attached(
+            state,
+            self.session_mut(reply_position.connection.into()),
+            bytes,
+        )
     }
 
     /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind
@@ -123,7 +124,7 @@ impl Server {
         if delivery.invalidates_all || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
             let entries =
-                (!delivery.invalidates_all && !state.awaits_users).then_some(&changes[..]);
+                (!delivery.invalidates_all && !state.context.awaits_users).then_some(&changes[..]);
             self.send_invalidations(state, entries, &mut notified);
         }
         for redirect in delivery.redirects.drain(..) {

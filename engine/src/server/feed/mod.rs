@@ -11,13 +11,10 @@ use std::sync::Arc;
 
 use gridkv_core::account::WorkBudget;
 use gridkv_core::acl::User;
-use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::fanout::Fanout;
-use gridkv_core::pubsub::subscriptions::SubscribingClient;
 use gridkv_core::pubsub::tracking::TrackingTable;
-use gridkv_core::resp::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use self::monitors::Inboxes;
@@ -67,25 +64,6 @@ impl Feed {
     #[inline]
     pub(crate) fn has_work(&self, settings: &Config) -> bool {
         self.fanout.has_work() || self.trackers.is_over_limit(settings.max_tracked_reads)
-    }
-
-    /// Subscribes a client to a channel or pattern.
-    pub(crate) fn subscribe(
-        state: &mut ServerState,
-        client: &Client,
-        connection: ConnectionId,
-        kind: TopicKind,
-        name: &[u8],
-    ) -> Result<(), Failure> {
-        let accounts = state.accounts_for(&client.user);
-        let now = state.instant();
-        let user = (!client.user.is_unrestricted()).then_some(&client.user.name[..]);
-        let subscriber = SubscribingClient { client: client.id, connection, user, accounts };
-        state.feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name)
-    }
-
-    pub(crate) fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
-        self.fanout.subscriptions.unsubscribe(client, kind, name);
     }
 
     /// Removes a bounded number of a client's subscriptions. Returns true if more remain.
@@ -138,7 +116,7 @@ struct FlushList(Vec<ConnectionId>);
 impl FlushList {
     #[inline]
     fn add(&mut self, session: &mut Session) {
-        if !std::mem::replace(&mut session.is_notified, true) {
+        if !std::mem::replace(&mut session.transport.is_notified, true) {
             self.0.push(session.connection);
         }
     }
@@ -156,7 +134,7 @@ impl Server {
         let mut disconnected = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             // A client in the TLS handshake is checked when it sends its first request.
-            let is_served = session.phase == Phase::Serving && !session.is_handshaking();
+            let is_served = session.phase == Phase::Serving && !session.transport.is_handshaking();
             if is_served && !session.refresh_user(state) {
                 disconnected.push(session.connection);
             }
@@ -170,7 +148,7 @@ impl Server {
     /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
     pub(crate) fn notify_subscribers(&mut self, state: &mut ServerState) {
-        if state.feed.has_work(&state.settings) && !state.awaits_users {
+        if state.feed.has_work(&state.settings) && !state.context.awaits_users {
             let mut notified = FlushList::default();
             self.send_messages(state, &mut notified);
             if state.feed.trackers.is_over_limit(state.settings.max_tracked_reads) {
@@ -185,7 +163,7 @@ impl Server {
     fn flush_notified(&mut self, state: &mut ServerState, notified: FlushList) {
         for id in notified.0 {
             let mut session = self.take_session(id).expect("the subscriber has a session");
-            session.is_notified = false;
+            session.transport.is_notified = false;
             let exceeds_limit =
                 session.queued_bytes().max(session.split_bytes()) > state.settings.output_limit;
             self.put_back_unless(state, session, exceeds_limit);

@@ -150,7 +150,7 @@ impl Server {
     /// Passes this core's inbox to its monitors.
     #[inline]
     pub(crate) fn notify_monitors(&mut self, state: &mut ServerState) {
-        if !state.feed.monitors.is_empty() && !state.awaits_users {
+        if !state.feed.monitors.is_empty() && !state.context.awaits_users {
             self.drain_inbox(state);
         }
     }

@@ -1,194 +1,43 @@
-//! A client connection: parses requests, executes them and queues their replies.
-//!
-//! # Invariants
-//!
-//! - Requests of one connection start and are replied to in order. Those on the same key also
-//!   execute in order, and announcements [follow earlier data writes](gridkv_core::machine::write_order).
-//! - A write that has started completes, whatever happens to its connection.
-//! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
-//!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
-//!   If all clients together leave too much unread, those above their share pause earlier.
-//! - A single reply above `request_memory` too closes the connection.
-//! - A connection's requests are served in steps of bounded work ([`WorkBudget`]).
-//! - A malformed request closes the connection, after an error that gives the reason.
+//! Hosts the [sessions](gridkv_core::session) of a core: adds what depends on sockets, tasks and
+//! telemetry.
 
-mod admission;
 mod blocked;
-mod client;
-mod deferred;
-
-mod lifecycle;
-mod merged;
-mod once;
-mod order;
-mod pubsub;
-mod receive;
+mod details;
+mod host;
+mod observer;
 mod redirect;
-mod run;
-mod simple;
-mod slot_transaction;
-mod split;
-mod transaction;
 pub(super) mod wait;
 
 use std::time::Instant;
 
-use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{Slot, Token};
-use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::table::resolve;
-use gridkv_core::exec::{Command, Flag, Run};
-use gridkv_core::machine::affinity::Affinity;
-use gridkv_core::pubsub::router::Publisher;
-use gridkv_core::replies::ReplyQueue;
-use gridkv_core::replies::shared::DeferredPushes;
-use gridkv_core::resp::failure::Failure;
-
-use gridkv_core::KEY_BYTES_MAX;
-use gridkv_core::machine::write_order::DataWrites;
-use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
-use gridkv_core::wait::DurablePoint;
-use gridkv_net::ring::ConnectionId;
-use smallvec::SmallVec;
-
-use self::merged::Merged;
-use self::run::IncrementalCommand;
-
+use self::wait::Waiting;
 use crate::runtime::sockets::tls::TlsConnection;
-use crate::server::connection::input::Input;
+use crate::server::commands::scope::Liveness;
 use crate::server::connection::return_path::SocketPath;
-use crate::server::held_state::{Held, RunningSplit};
-use crate::server::state::{RequestSizes, ServerState};
-use crate::telemetry::requests::{HeldRequests, RequestStart};
+use crate::server::state::ServerState;
 
-pub(crate) use self::client::{Client, ClientProfile, ReplyMode};
+pub(crate) use gridkv_core::session::{Pause, ReplyMode};
 
-/// The share of `request_memory` that an argument takes, apart from its bytes.
-const ARGUMENT_BYTES: usize = 64;
+pub(crate) use self::blocked::unblock_if_closing;
+pub(crate) use self::details::{ClientDetails, new_client};
 
-/// Number of requests that are parsed, hashed and prefetched before the first is executed.
-const BATCH_COUNT_MAX: usize = 32;
+pub(crate) type Session = gridkv_core::session::Session<ServerState>;
+pub(crate) type Client = gridkv_core::session::Client<ServerState>;
+pub(crate) type ClientProfile = gridkv_core::session::ClientProfile<ServerState>;
+pub(crate) type Phase = gridkv_core::session::Phase<Instant>;
 
-/// Number of keys, and bytes of keys and values, that a command handles before it yields.
-const STEP_KEYS_MAX: usize = 256;
-const STEP_BYTES_MAX: usize = 1 << 20;
-
-/// Initial and maximum number of replies from other cores that one connection may wait for.
-const WINDOW_INITIAL: usize = 16;
-const WINDOW_MAX: usize = 1_024;
-/// Maximum expected total size of those replies, in bytes.
-const WINDOW_BYTES: usize = 4 << 20;
-
-/// Maximum requests of one client in flight, if the last can return a whole collection.
-const COLLECTION_READ_COUNT_MAX: usize = 16;
-
-/// An unauthenticated client is not served while it has this many bytes of unread replies.
-const PRE_AUTH_OUTPUT_BYTES: usize = 4 << 10;
-
-/// Requests that are parsed together, with their keys' tokens.
-#[derive(Default)]
-pub(crate) struct ParsedBatch {
-    requests: Vec<ParsedRequest>,
-}
-
-/// A parsed request and its position in the input.
-struct ParsedRequest {
-    arguments: Arguments,
-    start: usize,
-    end: usize,
-    command: Option<&'static Command>,
-    token: Token,
-}
-
-impl ParsedBatch {
-    pub(crate) fn new() -> Self {
-        let parsed = || ParsedRequest {
-            arguments: Arguments::new(),
-            start: 0,
-            end: 0,
-            command: None,
-            token: Token::MIN,
-        };
-        Self { requests: std::iter::repeat_with(parsed).take(BATCH_COUNT_MAX).collect() }
-    }
-}
-
-/// The reason why parsing a batch stopped.
-enum ParseEnd {
-    /// The batch is full, or its last request must run before the next one is parsed.
-    BatchFull,
-    Incomplete,
-    Failed(Failure),
-}
-
-/// A batch stopped before its end. The offset is that of the request at which to resume.
-enum EarlyStop {
-    /// The state of the session determines whether it can continue.
-    Recheck(usize),
-    Pause(usize, Pause),
-}
-
-/// The lifecycle state of a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
-    Serving,
-    /// No more requests are served; the connection is closed when the replies are sent.
-    Closing,
-    /// All replies are sent and the sending side is shut down. Input is discarded until the client
-    /// disconnects or this deadline passes.
-    Lingering(Instant),
-}
-
-/// The reason why [`Session::advance`] stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pause {
-    /// All input was served.
-    NeedsInput,
-    /// Replies must first be sent, or arrive from other cores or tasks.
-    AwaitsReplies,
-    /// A link to another core is full, the client publishes too fast, or clients are paused.
-    Blocked,
-    /// Too many requests are waiting in the core.
-    CoreFull,
-    /// Unread replies exceed the core's limit, and this client has more than its share.
-    UnreadLimit,
-    /// The session has more to do, and yields to other connections.
-    Yield,
-}
-
-/// The protocol, buffering and scheduling state of one client connection.
-pub(crate) struct Session {
-    pub(crate) client: Client,
-    pub(super) connection: ConnectionId,
-    pub(super) phase: Phase,
+/// The socket and scheduling state of one client connection.
+pub(crate) struct Transport {
     pub(super) tls: Option<Box<TlsConnection>>,
-    pub(super) input: Input,
-    /// Bytes received on this core, excluding those read directly into a large buffer.
-    received_bytes: usize,
+    pub(super) liveness: Liveness,
     /// Short direct reads that remain before the connection returns to buffered receives.
     pub(super) direct_reads_left: u8,
-    pub(super) is_eof: bool,
-    /// True once the connection is closed, while the session completes its work.
-    pub(super) is_detached: bool,
-    /// True if the client should use another node. `withheld` has the errors that it will not see.
-    pub(super) is_dismissed: bool,
-    pub(super) withheld: Vec<(u64, Vec<u8>)>,
-    /// True once the cores have been told that it waits for no majority.
-    pub(super) has_left: bool,
-    /// True if reading is suspended until the buffered input has been served.
-    pub(super) is_paused: bool,
     /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
     pub(super) is_in_flush_queue: bool,
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
     /// True if the session received pushes in this iteration.
     pub(super) is_notified: bool,
-    /// Pushes that are waiting for the end of a reply.
-    deferred_pushes: DeferredPushes,
-    pub(super) publisher: Publisher,
-    /// Bytes of the output that is being sent, and the part that refers to stored values.
-    pub(super) sending_bytes: usize,
-    pub(super) sending_referenced_bytes: usize,
     /// Bytes of unread replies that the core has accounted to this session.
     pub(super) charged_bytes: usize,
     /// Set while it counts as unauthenticated, and the input bytes accounted as such.
@@ -198,488 +47,52 @@ pub(crate) struct Session {
     pub(super) unsent_bytes: usize,
     /// The time when unsent replies last made progress.
     pub(super) output_progress_at: Instant,
-    pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
-    /// The WAL sync that the session is waiting for, as registered with the core.
-    pub(super) awaited_hold: Option<DurablePoint>,
     /// `None` with TLS, whose state belongs to this core.
     pub(super) return_path: Option<SocketPath>,
-    pub(super) affinity: Affinity,
-    /// True while the connection is being drained for a move to another core.
-    pub(super) is_moving: bool,
     /// The earliest time for another attempt to move.
     pub(super) next_move_at: Instant,
-    /// The latest request that was forwarded to another core since the output was last corked.
-    pub(super) last_forwarded: Option<u64>,
     /// The reply for which short output is held back.
     pub(super) corked_until: Option<u64>,
-    parser: Parser,
-    incremental: Option<Box<IncrementalCommand>>,
-    /// The client's own level, while a request of `GRIDKV WITH` starts.
-    outer_level: Option<Level>,
-    /// Requests that are being merged, and those that the core has returned.
-    merged: Option<Merged>,
-    remainder: Option<Merged>,
-    blocked: Option<Box<super::blocked_state::Blocked>>,
-    waiting: Option<Box<super::blocked_state::Waiting>>,
-    split: Option<Box<RunningSplit>>,
-    /// The data writes that announcements must follow, and the log position of the latest local one.
-    writes: DataWrites,
-    last_local_write: Option<DurablePoint>,
-    held: Option<Box<Held>>,
-    /// The reply that must be complete before the next request starts.
-    barrier: Option<u64>,
-    /// True if all replies must be complete before the next request starts.
-    awaits_all: bool,
-    /// The slot of all requests in flight, while the next reply has this sequence number.
-    pipelined_slot: Option<(Slot, u64)>,
-    /// Maximum number of outstanding replies. Grows by one per reply, and shrinks for large ones.
-    window: usize,
+    waiting: Option<Box<Waiting>>,
 }
 
-impl Session {
-    pub(super) fn new(
-        client: Client,
-        connection: ConnectionId,
-        tls: Option<Box<TlsConnection>>,
-        now: Instant,
-    ) -> Self {
+impl Transport {
+    pub(super) fn new(tls: Option<Box<TlsConnection>>, now: Instant) -> Self {
         Self {
-            client,
-            connection,
-            phase: Phase::Serving,
             tls,
-            input: Input::default(),
+            liveness: Liveness::default(),
             direct_reads_left: 0,
-            received_bytes: 0,
-            return_path: None,
-            affinity: Affinity::default(),
-            is_moving: false,
-            next_move_at: now,
-            last_forwarded: None,
-            corked_until: None,
-            is_eof: false,
-            is_detached: false,
-            is_dismissed: false,
-            has_left: false,
-            withheld: Vec::new(),
-            is_paused: false,
             is_in_flush_queue: false,
             is_ready: false,
             is_stalled: false,
             is_notified: false,
-            deferred_pushes: DeferredPushes::default(),
-            publisher: Publisher::default(),
-            sending_bytes: 0,
-            sending_referenced_bytes: 0,
             charged_bytes: 0,
             is_pre_auth: false,
             pre_auth_bytes: 0,
             unsent_bytes: 0,
             output_progress_at: now,
-            replies: ReplyQueue::default(),
-            awaited_hold: None,
-            parser: Parser::new(),
-            incremental: None,
-            outer_level: None,
-            merged: None,
-            remainder: None,
-            blocked: None,
+            return_path: None,
+            next_move_at: now,
+            corked_until: None,
             waiting: None,
-            split: None,
-            writes: DataWrites::default(),
-            last_local_write: None,
-            held: None,
-            barrier: None,
-            awaits_all: false,
-            pipelined_slot: None,
-            window: WINDOW_INITIAL,
         }
     }
+}
 
-    /// Serves as much of `input` as possible. It must start with the bytes left by the previous
-    /// call. Returns the number of bytes consumed and the reason for stopping.
-    pub(super) fn advance(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
-        if self.has_background_work() {
-            self.release_held(state);
-            self.advance_split(state);
-        }
-        let (consumed, pause) = self.serve(state, input);
-        self.flush_merged(state);
-        if self.has_background_work() && state.core.budget().is_spent() {
-            return (consumed, Pause::Yield);
-        }
-        (consumed, if state.awaits_users && self.split.is_some() { Pause::Blocked } else { pause })
-    }
+/// Returns the time since which the client has neither read nor sent anything. Sending counts
+/// because a pipelining client may read no replies until it has sent everything.
+pub(super) fn inactive_since(session: &Session) -> Instant {
+    session.transport.output_progress_at.max(session.client.active_at)
+}
 
-    /// Parses and executes batches of requests from `input`. Returns the same as `advance`.
-    fn serve(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
-        let mut consumed = 0;
-        loop {
-            // A command that changes users ends its batch.
-            if (self.phase != Phase::Serving || !self.refresh_user(state))
-                && !self.has_started_work()
-            {
-                return (input.len(), Pause::NeedsInput);
-            }
-            // With no input left, avoid pausing the socket, which costs two ring operations.
-            if consumed == input.len()
-                && self.remainder.is_none()
-                && (self.barrier.is_some() || self.replies.waiting_count() >= self.window)
-            {
-                return (consumed, Pause::NeedsInput);
-            }
-            if let Some(pause) = self.pause_reason(state) {
-                self.parser = Parser::new();
-                return (consumed, pause);
-            }
-            if let Some(remainder) = self.remainder.take() {
-                self.resume_remainder(state, remainder);
-                continue;
-            }
-            if let Some(incremental) = &self.incremental {
-                let (command, key) = incremental.next(&input[consumed..]);
-                let token = self.token_of(state, key);
-                if let Some(pause) = state.admission_pause(command, token) {
-                    return (consumed, pause);
-                }
-                let Some(len) = self.advance_incremental(state, &input[consumed..]) else {
-                    return (consumed, Pause::Yield);
-                };
-                consumed += len;
-                self.end_request();
-                continue;
-            }
-            if consumed == input.len() {
-                return (consumed, Pause::NeedsInput);
-            }
-            if let len @ 1.. = self.serve_simple(state, &input[consumed..]) {
-                consumed += len;
-                continue;
-            }
-            let mut batch = std::mem::take(&mut state.batch);
-            let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
-            let early_stop = self.execute(state, input, &mut batch.requests[..count]);
-            state.batch = batch;
-            if let Some(early_stop) = early_stop {
-                // Only part of the batch has run. The rest is parsed again when it can proceed.
-                self.parser = Parser::new();
-                match early_stop {
-                    EarlyStop::Pause(offset, pause) => return (offset, pause),
-                    EarlyStop::Recheck(offset) => consumed = offset,
-                }
-                continue;
-            }
-            consumed = parsed_to;
-            match stop {
-                ParseEnd::BatchFull => {}
-                ParseEnd::Incomplete => return (consumed, Pause::NeedsInput),
-
-                ParseEnd::Failed(failure) => {
-                    state.counters.protocol_errors += 1;
-                    self.fail_connection(&failure);
-                }
-            }
-        }
-    }
-
-    /// Returns the reason why no request of any kind may start now.
-    #[inline]
-    fn pause_reason(&self, state: &ServerState) -> Option<Pause> {
-        if self.is_within_write() {
-            // A command must not wait for its own reply, which is short.
-            return None;
-        }
-        let waiting_count = self.replies.waiting_count();
-        let must_wait = if self.remainder.is_some() {
-            // The outstanding replies are its own.
-            self.unread_bytes() >= state.settings.output_limit
-        } else {
-            self.barrier.is_some()
-                || (self.awaits_all && waiting_count > 0)
-                || (self.is_moving && self.incremental.is_none())
-                || self.is_full(state)
-        };
-        if must_wait {
-            return Some(if self.client.is_blocked {
-                Pause::NeedsInput
-            } else {
-                Pause::AwaitsReplies
-            });
-        }
-        if state.awaits_users {
-            return Some(Pause::Blocked);
-        }
-        let limit = state.settings.waiting_limit;
-        let exceeds_share = state.unread.must_pause(self.private_bytes(), limit);
-        exceeds_share.then_some(Pause::UnreadLimit)
-    }
-
-    /// Returns true if a session that paused for its replies can resume.
-    pub(super) fn can_resume(&self, state: &ServerState) -> bool {
-        self.pause_reason(state).is_none()
-    }
-
-    /// Returns true if only the unread replies of the core's clients keep this session paused.
-    pub(super) fn awaits_slow_readers(&self, state: &ServerState) -> bool {
-        self.pause_reason(state) == Some(Pause::UnreadLimit)
-    }
-
-    /// Returns true if the buffered and outstanding replies allow no further request.
-    #[inline]
-    fn is_full(&self, state: &ServerState) -> bool {
-        let expected_bytes = state.value_bytes_max(self.replies.waiting_value_count());
-        // Until short replies have widened the window, assume that values are large.
-        self.replies.waiting_count() >= self.window
-            || (self.window <= WINDOW_INITIAL && expected_bytes >= WINDOW_BYTES)
-            || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
-            || (!self.client.is_authenticated && self.unread_bytes() >= PRE_AUTH_OUTPUT_BYTES)
-    }
-
-    /// Parses requests from `consumed` on, hashes their keys, and prefetches their records.
-    /// Returns the number of requests, the offset after the last, and the reason for stopping.
-    fn parse(
-        &mut self,
-        state: &ServerState,
-        input: &[u8],
-        mut consumed: usize,
-        batch: &mut ParsedBatch,
-    ) -> (usize, usize, ParseEnd) {
-        let limits = self.limits(state);
-        let mut count = 0;
-        let mut tokens: SmallVec<[Token; BATCH_COUNT_MAX]> = SmallVec::new();
-        let stop = loop {
-            if count == BATCH_COUNT_MAX {
-                break ParseEnd::BatchFull;
-            }
-            let parsed = &mut batch.requests[count];
-            match self.parser.parse(&input[consumed..], &limits, &mut parsed.arguments) {
-                Ok(Step::Request { consumed: len }) => {
-                    let request = &input[consumed..consumed + len];
-                    parsed.start = consumed;
-                    consumed += len;
-                    parsed.end = consumed;
-                    count += 1;
-                    let arguments = &parsed.arguments;
-                    let subcommand = || (arguments.len() > 1).then(|| arguments.get(1, request));
-                    parsed.command = resolve(arguments.get(0, request), subcommand);
-                    let Some(command) = parsed.command.filter(|it| !it.is_barrier()) else {
-                        break ParseEnd::BatchFull;
-                    };
-                    if command.accepts_arity(arguments.len()) {
-                        parsed.token =
-                            self.token_of(state, arguments.get(command.keys.first, request));
-                        tokens.push(parsed.token);
-                        if arguments.len() > STEP_KEYS_MAX {
-                            break ParseEnd::BatchFull;
-                        }
-                    }
-                }
-                Ok(Step::Empty { consumed: len }) => consumed += len,
-                Ok(Step::Incomplete { .. }) => {
-                    let rest = &input[consumed..];
-                    break self.oversized_key(rest).map_or(ParseEnd::Incomplete, ParseEnd::Failed);
-                }
-                Err(error) => break ParseEnd::Failed(Failure::text(format!("ERR {error}"))),
-            }
-        };
-        if tokens.len() > 1 {
-            state.core.shards.prefetch(&tokens);
-        }
-        (count, consumed, stop)
-    }
-
-    fn limits(&self, state: &ServerState) -> Limits {
-        let bulk_bytes_max = state.settings.value_bytes_max().max(KEY_BYTES_MAX);
-        let limits = Limits {
-            multibulk_count_max: (state.settings.request_limits().bytes / ARGUMENT_BYTES)
-                .max(1 << 20),
-            ..Limits::new(bulk_bytes_max, state.settings.input_limit)
-        };
-        if self.client.is_authenticated { limits } else { limits.unauthenticated() }
-    }
-
-    /// Returns an error if an incomplete request announces a key that is too long.
-    fn oversized_key(&self, rest: &[u8]) -> Option<Failure> {
-        let (index, len, name) = self.parser.pending_argument(rest)?;
-        if len <= KEY_BYTES_MAX || index == 0 {
-            return None;
-        }
-        let command = resolve(name, || None)?;
-        // Assume more arguments than any request has, so that every key position is listed.
-        let mut key_indexes = command.key_indexes(usize::MAX / 2).take_while(|it| *it <= index);
-        let message =
-            || format!("ERR key of {len} bytes is longer than the {KEY_BYTES_MAX} allowed");
-        key_indexes.any(|it| it == index).then(|| Failure::text(message()))
-    }
-
-    /// Executes requests. Returns `None` if all were started, or if the session is closing.
-    fn execute(
-        &mut self,
-        state: &mut ServerState,
-        input: &[u8],
-        requests: &mut [ParsedRequest],
-    ) -> Option<EarlyStop> {
-        for parsed in requests {
-            if self.phase != Phase::Serving {
-                return None;
-            }
-            if self.pause_reason(state).is_some() {
-                return Some(EarlyStop::Recheck(parsed.start));
-            }
-            let request = &input[parsed.start..parsed.end];
-            let is_wrapper = parsed.command.is_some_and(|it| matches!(it.run, Run::WithLevel));
-            let level = is_wrapper.then(|| self.unwrap_level(state, parsed, request)).flatten();
-            if let Some(pause) = self.backpressure(state, parsed) {
-                return Some(EarlyStop::Pause(parsed.start, pause));
-            }
-            let mut keys = Vec::new();
-            let mut arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
-            let qualified = parsed
-                .command
-                .map_or(Ok(()), |it| self.qualify(state, it, &mut arguments, &mut keys));
-            let valid = parsed.command.filter(|_| qualified.is_ok());
-            self.awaits_all = !self.merge_or_flush(state, valid, &arguments)
-                && self.must_await_all(state, parsed.command, &arguments, level.is_some());
-            if self.awaits_all || self.barrier.is_some() {
-                return Some(EarlyStop::Recheck(parsed.start));
-            }
-            let overtaking = valid.filter(|it| it.may_overtake());
-            if overtaking.is_some_and(|it| self.must_await_log(state, it, &arguments)) {
-                return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
-            }
-            state.counters.commands += 1;
-            state.core.budget().add(WorkBudget::REQUEST + request.len());
-            self.replies.begin();
-            let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
-                self.reject_unknown(state, &arguments);
-                self.end_request();
-                continue;
-            };
-            self.outer_level = level.map(|it| std::mem::replace(&mut self.client.consistency, it));
-            self.start(state, (command, parsed.token), &arguments, qualified, request.len());
-            if let Some(incremental) = &mut self.incremental {
-                // The request stays at the front of the input until it is complete.
-                drop(arguments);
-                incremental.request = std::mem::take(&mut parsed.arguments);
-                incremental.len = parsed.end - parsed.start;
-                return Some(EarlyStop::Recheck(parsed.start));
-            }
-            self.end_request();
-        }
-        None
-    }
-
-    /// Starts a request of `request_bytes` unless its keys are not `qualified`, and records it.
-    #[inline(always)]
-    fn start(
-        &mut self,
-        state: &mut ServerState,
-        (command, token): (&'static Command, Token),
-        arguments: &[&[u8]],
-        qualified: Result<(), Failure>,
-        request_bytes: usize,
-    ) {
-        self.client.record_command(command, arguments);
-        state.counters.database_commands[self.client.database.index()] += 1;
-        let (bytes_before, errors_before) =
-            (self.replies.len(), state.counters.errors.reply_count());
-        match qualified {
-            Ok(()) => self.check_and_admit(state, (command, token), arguments, request_bytes),
-            Err(failure) => self.reject(state, &failure),
-        }
-        let reply_bytes = self.replies.len().saturating_sub(bytes_before);
-        let has_failed = state.counters.errors.reply_count() > errors_before;
-        state.log_if_large(RequestSizes { request_bytes, reply_bytes }, arguments, &self.client);
-        let requests = &mut state.recorder.requests;
-        requests.end(request_bytes, reply_bytes, has_failed);
-        match arguments.get(command.keys.first) {
-            _ if has_failed => {}
-            Some(key) if !command.is_barrier() => requests.hot_keys.record(token, key, reply_bytes),
-            _ => {
-                if requests.hot_keys.should_sample() {
-                    state.sample_keys(command, arguments);
-                }
-            }
-        }
-    }
-
-    /// Returns the reason why the core cannot take this request now.
-    #[inline]
-    fn backpressure(&self, state: &mut ServerState, parsed: &ParsedRequest) -> Option<Pause> {
-        if state.core.budget().is_spent() {
-            return Some(Pause::Yield);
-        }
-        let command = parsed.command?;
-        let resets = command.has(Flag::Resets) && command.accepts_arity(parsed.arguments.len());
-        if resets && state.feed.unsubscribe_some(self.client.id) {
-            return Some(Pause::Yield);
-        }
-        state.admission_pause(command, parsed.token).or_else(|| {
-            let is_congested = state.routing.router.is_congested();
-            (is_congested && self.is_throttled(state, command)).then_some(Pause::Blocked)
-        })
-    }
-
-    /// Called when all parts of a request have started.
-    fn end_request(&mut self) {
-        if let Some(level) = self.outer_level.take() {
-            self.client.consistency = level;
-        }
-        if !self.deferred_pushes.is_empty() {
-            self.deferred_pushes.release(&mut self.replies);
-        }
-        if let Some(tracking) = &mut self.client.tracking {
-            // `CLIENT CACHING` applies to the next request, or to all requests of a transaction.
-            tracking.has_caching_override &= self.client.multi.is_some()
-                || self.client.profile.last_command.is_some_and(|it| it.has(Flag::SetsCaching));
-        }
-        match self.client.reply_mode {
-            ReplyMode::SkipNext => self.client.reply_mode = ReplyMode::Skip,
-            ReplyMode::Skip => self.client.reply_mode = ReplyMode::On,
-            ReplyMode::On | ReplyMode::Off => {}
-        }
-        if self.client.wants_close && self.phase == Phase::Serving {
-            self.phase = Phase::Closing;
-        }
-    }
-
-    /// Reloads the client's user if the user table has changed. Returns `false` if the client is
-    /// being disconnected.
-    #[inline]
-    pub(super) fn refresh_user(&mut self, state: &ServerState) -> bool {
-        if state.shared.users.version() != self.client.users_version {
-            self.reload_user(state);
-        }
-        self.phase == Phase::Serving
-    }
-
-    #[cold]
-    fn reload_user(&mut self, state: &ServerState) {
-        let users = &state.shared.users;
-        self.client.users_version = users.version();
-        match users.refresh(&self.client.user) {
-            Some(user) => {
-                self.client.user = user;
-                if let Some(reason) = state.feed.denial(&self.client, &self.client.user) {
-                    self.fail_connection(&Failure::text(reason));
-                }
-            }
-            _ if !self.client.is_authenticated => {}
-            _ => {
-                self.fail_connection(&Failure::text("ERR the user of this connection was removed"));
-            }
-        }
-    }
-
-    fn is_muted(&self) -> bool {
-        matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
-    }
-
-    /// Writes a reply, unless `CLIENT REPLY` suppresses it.
-    #[inline]
-    fn reply(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
-        if !self.is_muted() {
-            write(&mut Reply::new(self.replies.buffer(), self.client.protocol));
-        }
+/// Requests a wake-up if anything waits behind a reply that another core may send.
+#[inline]
+pub(super) fn await_return_path(session: &mut Session, state: &ServerState) {
+    let is_interrupted = session.is_paused || session.is_closing();
+    if let Some(path) = &mut session.transport.return_path
+        && let Some((sequence, _)) = path.lent_for
+        && (session.replies.next_sequence() > sequence + 1 || is_interrupted)
+    {
+        path.request_wakeup(state.port());
     }
 }

@@ -18,7 +18,7 @@ use gridkv_core::exec::Command;
 use gridkv_core::resp::failure::Failure;
 
 use crate::server::commands::Result;
-use crate::server::session::Client;
+use crate::server::session::ClientDetails;
 
 /// What the requests of a connection have shown about its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Expectation {
     }
 }
 
-impl Client {
+impl ClientDetails {
     /// Returns the mode that `INFO` and `HELLO` report.
     pub(crate) fn mode(&self) -> &'static str {
         match self.expects {

@@ -4,12 +4,11 @@ use gridkv_cluster::Slot;
 use gridkv_cluster::barrier::{ClientWrites, Persistence};
 use gridkv_cluster::quorum::{Level, QuorumConfig};
 use gridkv_cluster::wire::VERSION_BARRIER;
-use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::{Command, Flag};
 use gridkv_storage::Durability;
 
 use crate::peers::barrier::view_of;
-use crate::server::session::Client;
+use crate::server::session::ClientDetails;
 use crate::server::state::ServerState;
 
 pub(super) fn quorums(state: &ServerState) -> QuorumConfig {
@@ -39,34 +38,21 @@ pub(super) fn known_count(
     }
 }
 
-impl Client {
-    /// Records a request on one slot, unless it only reads or the node is standalone.
+impl ClientDetails {
+    /// Records a request on one slot, or on any, unless it only reads or the node is standalone.
     #[inline]
-    pub(in crate::server::session) fn record_request(
-        &mut self,
-        state: &ServerState,
-        header: &RequestHeader,
-    ) {
-        if state.is_replicated() && header.command.has(Flag::Write) {
-            self.record_write(state, Some(header.token.slot()), header.level);
-        }
-    }
-
-    /// Records a command that runs as a task, and may therefore write to any slot.
-    pub(in crate::server::session) fn record_task(
+    pub(in crate::server::session) fn record_write(
         &mut self,
         state: &ServerState,
         command: &Command,
+        slot: Option<Slot>,
+        level: Level,
     ) {
         if state.is_replicated() && command.has(Flag::Write) {
-            self.record_write(state, None, self.consistency);
+            let writes =
+                self.writes.get_or_insert_with(|| ClientWrites::new(state.instant()).into());
+            writes.record(slot, level, quorums(state));
         }
-    }
-
-    #[inline]
-    fn record_write(&mut self, state: &ServerState, slot: Option<Slot>, level: Level) {
-        let writes = self.writes.get_or_insert_with(|| ClientWrites::new(state.instant()).into());
-        writes.record(slot, level, quorums(state));
     }
 
     /// A client without writes gets the count for all slots, as Redis counts all connected replicas.

@@ -2,41 +2,35 @@
 
 use std::sync::Arc;
 
-use gridkv_core::commands::databases::parse_database;
-use gridkv_core::commands::listing;
-use gridkv_core::commands::scripts::functions::failed_invocation;
-use gridkv_core::commands::table::{index_of, resolve};
-use gridkv_core::exec::request::RequestHeader;
-use gridkv_core::exec::scope::PermissionCheck;
-use gridkv_core::exec::transaction::{Args, Transaction};
-use gridkv_core::exec::{Command, Flag, Run};
-use gridkv_core::machine::{AtomicRequest, Submission};
-use gridkv_core::pubsub::published;
-use gridkv_core::reply_to::PartOutcome;
-use gridkv_core::resp::Reply;
-use gridkv_core::resp::failure::Failure;
-use gridkv_core::transaction::split::{check_slots, is_isolated};
-use gridkv_core::wait::{Completed, DurablePoint};
-
-use super::Session;
-use super::slot_transaction::leader_key;
-use crate::server::commands::Handler;
-use crate::server::commands::scope::slot_scope;
-use crate::server::commands::transactions::may_be_queued;
-use crate::server::state::ServerState;
-use crate::telemetry::requests::Family;
+use super::admission::check_queued_replicas;
+use super::plan::{Placement, TransactionRoute};
+use super::{Counter, Host, Session};
+use crate::commands::databases::parse_database;
+use crate::commands::listing;
+use crate::commands::scripts::functions::failed_invocation;
+use crate::commands::table::resolve;
+use crate::exec::request::RequestHeader;
+use crate::exec::scope::PermissionCheck;
+use crate::exec::transaction::{Args, Transaction};
+use crate::exec::{Command, Flag, Run};
+use crate::machine::{AtomicRequest, Submission};
+use crate::pubsub::published;
+use crate::reply_to::PartOutcome;
+use crate::resp::Reply;
+use crate::resp::failure::Failure;
+use crate::wait::{Completed, DurablePoint};
 
 /// Memory charged for a queued request in addition to its arguments.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 /// Stands for a script that is not cached, in a transaction.
 const UNKNOWN_SCRIPT: &[u8] = b"return {err = 'NOSCRIPT No matching script. Please use EVAL.'}";
 
-impl Session {
+impl<H: Host> Session<H> {
     /// Queues a request in the open transaction, or starts it. A script digest is replaced by the
     /// script. `original` is the command that the client sent.
     pub(super) fn admit(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         header: RequestHeader,
         original: &'static Command,
         args: &[&[u8]],
@@ -44,9 +38,9 @@ impl Session {
     ) {
         let command = header.command;
         if matches!(command.run, Run::EvalSha) {
-            let script = match state.scripts.find(&state.shared.scripts, args[1]) {
+            let script = match host.find_script(args[1]) {
                 Ok(script) => script,
-                Err(failure) if self.client.multi.is_none() => return self.reject(state, &failure),
+                Err(failure) if self.client.multi.is_none() => return self.reject(host, &failure),
                 // As in Valkey, the request is queued, and only it fails.
                 Err(_) => UNKNOWN_SCRIPT.into(),
             };
@@ -55,19 +49,19 @@ impl Session {
             let mut args: Args<'_> = args.into();
             (args[0], args[1]) = (name, &script);
             let header = RequestHeader { command: eval, ..header };
-            return self.admit(state, header, original, &args, request_bytes);
+            return self.admit(host, header, original, &args, request_bytes);
         }
         // A script that was invoked by its digest is already cached.
         if command.is_script() && !matches!(original.run, Run::EvalSha) {
             if command.has(Flag::CallsFunction) {
-                return self.admit_function(state, header, args, request_bytes);
+                return self.admit_function(host, header, args, request_bytes);
             }
-            state.scripts.add(&state.shared.scripts, args[1]);
+            host.add_script(args[1]);
         }
         if self.client.multi.is_some() && !command.has(Flag::Immediate) {
-            self.enqueue(state, command, original, args);
+            self.enqueue(host, command, original, args);
         } else {
-            self.run_timed(state, header, original, args, request_bytes);
+            self.run_timed(host, header, original, args, request_bytes);
         }
     }
 
@@ -75,20 +69,19 @@ impl Session {
     #[inline(never)]
     fn admit_function(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         header: RequestHeader,
         args: &[&[u8]],
         request_bytes: usize,
     ) {
         if self.client.multi.as_ref().is_some_and(|multi| multi.changes_functions) {
             let text = "ERR FCALL cannot follow a change of the functions within a transaction";
-            return self.reject(state, &Failure::text(text));
+            return self.reject(host, &Failure::text(text));
         }
-        let (original, libraries) =
-            (header.command, state.functions.libraries(&state.shared.functions));
+        let (original, libraries) = (header.command, host.libraries());
         let (invocation, only_reads) = match libraries.invocation(original, args[1]) {
             Ok(found) => found,
-            Err(failure) if self.client.multi.is_none() => return self.reject(state, &failure),
+            Err(failure) if self.client.multi.is_none() => return self.reject(host, &failure),
             // As in Valkey, the request is queued, and only it fails.
             Err(failure) => (failed_invocation(&failure), true),
         };
@@ -97,44 +90,38 @@ impl Session {
         let mut args: Args<'_> = args.into();
         (args[0], args[1]) = (name, &invocation);
         if self.client.multi.is_some() {
-            self.enqueue(state, command, original, &args);
+            self.enqueue(host, command, original, &args);
         } else {
-            state.recorder.requests.assign(Family::of([command].into_iter()));
+            host.on_translated(command);
             let header = RequestHeader { command, ..header };
-            self.run_timed(state, header, original, &args, request_bytes);
+            self.run_timed(host, header, original, &args, request_bytes);
         }
     }
 
     /// Adds a request to the open `MULTI` transaction, within the memory budget.
     fn enqueue(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         command: &'static Command,
         original: &'static Command,
         args: &[&[u8]],
     ) {
         if command.has(Flag::Watches) {
-            return self.reject(state, &Failure::text("ERR WATCH inside MULTI is not allowed"));
+            return self.reject(host, &Failure::text("ERR WATCH inside MULTI is not allowed"));
         }
-        if !may_be_queued(command) || (state.is_replicated() && command.has(Flag::ChangesUsers)) {
-            let text = "ERR Command not allowed inside a transaction";
-            return self.reject(state, &Failure::text(text));
-        }
-        if state.is_replicated()
-            && let Err(failure) = check_slots(state.token_key(), command, args)
-        {
-            return self.reject(state, &failure);
+        if let Err(failure) = Placement::of(host).check_queued(command, args) {
+            return self.reject(host, &failure);
         }
         if command.has(Flag::LoadsScript) {
             // Load the script now, because the digest in a later queued request is resolved at
             // queue time.
-            state.scripts.add(&state.shared.scripts, args[2]);
+            host.add_script(args[2]);
         }
-        let is_listing = command.has(Flag::ListsKeys) && self.can_isolate_listing(state);
+        let is_listing = command.has(Flag::ListsKeys) && self.can_isolate_listing(host);
         if command.divides_transaction() && !is_listing && !self.client.watches.is_empty() {
             let name = command.name.to_ascii_uppercase();
             let text = format!("ERR {name} is not atomic here, so it cannot follow WATCH");
-            return self.reject(state, &Failure::text(text));
+            return self.reject(host, &Failure::text(text));
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
@@ -144,8 +131,8 @@ impl Session {
                     format!("ERR too many bytes are queued for EXEC for {holder} (request_memory)");
                 multi.transaction = Transaction::multi();
                 multi.monitor_lines = Vec::new();
-                multi.memory = state.accounts_for(&self.client.profile.user).charge();
-                return self.reject(state, &Failure::text(text));
+                multi.memory = host.accounts_for(&self.client.profile.user).charge();
+                return self.reject(host, &Failure::text(text));
             }
             if is_listing {
                 listing::push(&mut multi.transaction, multi.database, command, args);
@@ -161,88 +148,61 @@ impl Session {
     }
 
     /// Returns true if all keys that the client can list are on this node, or in one slot.
-    fn can_isolate_listing(&self, state: &ServerState) -> bool {
-        let is_one_slot = state.token_key().database_slot(self.client.next_database()).is_some();
-        slot_scope(self.client.scope, self.client.core_port.as_deref(), state.node.router())
-            .is_none()
-            && (!state.is_replicated() || is_one_slot)
+    fn can_isolate_listing(&self, host: &H) -> bool {
+        host.sees_all_keys(&self.client)
+            && Placement::of(host).can_isolate(self.client.next_database())
     }
 
     /// `EXEC`
-    pub(super) fn exec(&mut self, state: &mut ServerState) {
+    pub(super) fn exec(&mut self, host: &mut H) {
         let Some(mut multi) = self.client.multi.take() else {
-            return self.reject(state, &Failure::text("ERR EXEC without MULTI"));
+            return self.reject(host, &Failure::text("ERR EXEC without MULTI"));
         };
         multi.is_aborted |= self.client.watches.is_incomplete();
         multi.transaction.watches = self.client.watches.take();
         if multi.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return self.reject(state, &Failure::text(text));
+            return self.reject(host, &Failure::text(text));
         }
-        if let Err(failure) = state.check_queued_replicas(&multi.transaction) {
-            return self.reject(state, &failure.for_exec());
+        if let Err(failure) = check_queued_replicas(host, &multi.transaction) {
+            return self.reject(host, &failure.for_exec());
         }
         if !self.client.user.has_all_permissions() {
-            self.recheck_permissions(state, &mut multi.transaction);
+            self.recheck_permissions(host, &mut multi.transaction);
         }
-        self.run_transaction(state, multi.transaction);
+        self.run_transaction(host, multi.transaction);
     }
 
     /// Applies the current permissions of the client's user. Fails if that user has been removed.
     pub(super) fn reauthorize(
         &mut self,
-        state: &ServerState,
+        host: &H,
         transaction: &mut Transaction,
     ) -> Result<(), Failure> {
         let removed = || Failure::text("NOPERM the user of this connection was removed");
-        self.client.user = state.shared.users.refresh(&self.client.user).ok_or_else(removed)?;
+        self.client.user = host.current_user(&self.client.user).ok_or_else(removed)?;
         transaction.permissions = self.permissions();
-        self.recheck_permissions(state, transaction);
+        self.recheck_permissions(host, transaction);
         Ok(())
     }
 
     /// Rejects the queued requests for which the client's user has since lost permission.
-    pub(super) fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
+    pub(super) fn recheck_permissions(&self, host: &H, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
             let command = transaction.original_command(index);
             let result = self.client.user.check(command, &transaction.args(index));
             let Err(denial) = result else { continue };
             let mut error = Vec::new();
             Reply::new(&mut error, self.client.protocol).error(denial.failure_at_exec());
-            self.log_denial(state, denial, "multi");
+            host.log_denial(&self.client, denial, "multi");
             transaction.set_reply(index, error);
         }
-    }
-
-    /// Runs a script, or a multi-key command that must be atomic.
-    pub(super) fn run_atomic(
-        &mut self,
-        state: &mut ServerState,
-        command: &'static Command,
-        args: &[&[u8]],
-    ) {
-        if state.is_replicated()
-            && let Err(failure) = check_slots(state.token_key(), command, args)
-        {
-            return self.reject(state, &failure);
-        }
-        if state.is_replicated() {
-            return self.run_transaction(state, Transaction::single(command, args));
-        }
-        if self.try_run_atomic(state, command, args) {
-            return;
-        }
-        let mut transaction = Transaction::single(command, args);
-        self.attribute(&mut transaction);
-        self.record_affinity(state, transaction.keys().next());
-        let reply_position = self.defer_barrier(state, &[]);
-        state.core.submit(Submission::Transaction(transaction, reply_position));
     }
 
     /// Runs an atomic request on this core. Returns false if it needs locks, the disk or other cores.
     pub(super) fn try_run_atomic(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         command: &'static Command,
         args: &[&[u8]],
     ) -> bool {
@@ -251,7 +211,7 @@ impl Session {
         let noloop_client = self.client.noloop_id();
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let done = state.core.try_run(AtomicRequest {
+        let done = host.core_mut().try_run(AtomicRequest {
             command,
             args,
             protocol,
@@ -260,14 +220,14 @@ impl Session {
             out,
         });
         let Some(Completed { hold, .. }) = done else { return false };
-        self.complete_atomic(state, reply_start, hold);
+        self.complete_atomic(host, reply_start, hold);
         true
     }
 
     /// Counts a transaction as one request for the core of its first key.
-    pub(super) fn record_affinity(&mut self, state: &ServerState, first_key: Option<&[u8]>) {
-        match first_key.map(|key| state.core.shards.core_of(state.token_key().slot(key).first())) {
-            Some(core) if core != state.id => self.affinity.record_forwarded(core),
+    pub(super) fn record_affinity(&mut self, host: &H, first_key: Option<&[u8]>) {
+        match first_key.map(|key| host.core().shards.core_of(host.token_key().slot(key).first())) {
+            Some(core) if core != host.core().id() => self.affinity.record_forwarded(core),
             _ => self.affinity.record_local(1),
         }
     }
@@ -275,28 +235,23 @@ impl Session {
     /// Like [`Session::complete_local`], for a reply that may have published messages attached.
     pub(super) fn complete_atomic(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         start: usize,
         hold: Option<DurablePoint>,
     ) {
         self.affinity.record_local(1);
-        self.complete_with_messages(state, start, hold);
+        self.complete_with_messages(host, start, hold);
     }
 
-    fn complete_with_messages(
-        &mut self,
-        state: &mut ServerState,
-        start: usize,
-        hold: Option<DurablePoint>,
-    ) {
-        self.record_local_write(state, hold);
+    fn complete_with_messages(&mut self, host: &mut H, start: usize, hold: Option<DurablePoint>) {
+        self.record_local_write(host, hold);
         let out = self.replies.buffer();
         let (reply, entries) = published::detach(&out[start..]);
-        state.counters.errors.count_reply(reply);
+        host.count_if_error(reply);
         let (end, entries) = (start + reply.len(), entries.to_vec());
         out.truncate(end);
-        self.publish_entries(state, &entries);
-        self.complete_local(state, start, PartOutcome::Reply, hold);
+        self.publish_entries(host, &entries);
+        self.complete_local(host, start, PartOutcome::Reply, hold);
     }
 
     /// Gives a transaction the context of this client.
@@ -313,65 +268,45 @@ impl Session {
     }
 
     /// Runs a transaction atomically, or in parts if that is not possible.
-    pub(super) fn run_transaction(
-        &mut self,
-        state: &mut ServerState,
-        mut transaction: Transaction,
-    ) {
-        if state.is_replicated()
-            && let Some(key) = leader_key(state, &transaction).map(<[u8]>::to_vec)
-        {
-            return self.run_at_leader(state, transaction, &key, None);
+    pub(super) fn run_transaction(&mut self, host: &mut H, transaction: Transaction) {
+        let is_multi_strict = host.settings().is_multi_strict;
+        match Placement::of(host).route_transaction(&transaction, is_multi_strict) {
+            TransactionRoute::Local => self.run_locally(host, transaction),
+            TransactionRoute::Leader(key) => self.run_at_leader(host, transaction, &key, None),
+            TransactionRoute::Split { is_isolated } => {
+                if !is_isolated && transaction.is_multi() {
+                    host.count(Counter::Unisolated);
+                }
+                self.run_split(host, transaction);
+            }
+            TransactionRoute::Rejected(failure) => self.reject(host, &failure),
         }
-        // Any node can answer a request without keys.
-        let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();
-        if needs_replicas || !transaction.is_executable() {
-            return self.run_in_parts(state, transaction);
-        }
+    }
+
+    fn run_locally(&mut self, host: &mut H, mut transaction: Transaction) {
         self.attribute(&mut transaction);
-        self.record_affinity(state, transaction.keys().next());
-        let Some(Completed { result, hold }) = state.core.try_run(&transaction) else {
-            let reply_position = self.defer_barrier(state, &[]);
-            return state.core.submit(Submission::Transaction(transaction, reply_position));
+        self.record_affinity(host, transaction.keys().next());
+        let Some(Completed { result, hold }) = host.core_mut().try_run(&transaction) else {
+            let reply_position = self.defer_barrier(host, &[]);
+            return host.core_mut().submit(Submission::Transaction(transaction, reply_position));
         };
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);
-        self.complete_with_messages(state, reply_start, hold);
+        self.complete_with_messages(host, reply_start, hold);
     }
 
     /// Runs a request of a transaction that needs neither keys nor a task, and returns its reply.
     pub(super) fn run_queued_keyless(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         command: &Command,
         args: &[&[u8]],
     ) -> Vec<u8> {
-        state.audit(&self.client, command, args);
         let reply_start = self.replies.buffer().len();
-        match (state.shared.handlers[index_of(command)], command.run) {
-            (Some(Handler::Session(run) | Handler::Shared(run, _)), _) => {
-                self.run_session(state, args, run);
-            }
-            (_, Run::Publish(kind)) => self.publish(state, kind, args),
-            _ => unreachable!("the command has a task, or cannot be queued"),
+        match command.run {
+            Run::Publish(kind) => self.publish(host, kind, args),
+            _ => self.run_handler(host, command, args),
         }
         self.replies.buffer().split_off(reply_start)
-    }
-
-    /// Runs a transaction in parts, because it spans several slots of a cluster or has requests that the
-    /// executor cannot run. Refuses it if it is not isolated, and the client relies on that.
-    fn run_in_parts(&mut self, state: &mut ServerState, transaction: Transaction) {
-        if !is_isolated(&transaction, state.cluster_key()) {
-            if !transaction.watches.is_empty() {
-                return self.reject(state, &Failure::CrossSlot.for_exec());
-            }
-            if transaction.is_multi() && state.settings.cluster.is_multi_strict {
-                let text = "ERR a transaction over several slots is not isolated, so --multi strict \
-                            rejects it";
-                return self.reject(state, &Failure::text(text).for_exec());
-            }
-            state.counters.unisolated += u64::from(transaction.is_multi());
-        }
-        self.run_split(state, transaction);
     }
 }

@@ -3,18 +3,16 @@
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::quorum::Level;
-use gridkv_core::acl::denied::Denial;
-use gridkv_core::commands::databases::{anchor_in_zero, qualify};
-use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::unsupported::data_type_of;
-use gridkv_core::exec::transaction::{Args, Transaction};
-use gridkv_core::exec::{Command, Flag, Run, text};
-use gridkv_core::resp::failure::Failure;
 
-use super::{ParsedRequest, Pause, Session, pubsub};
-use crate::peers::barrier::view_of;
-use crate::server::commands::parse_level;
-use crate::server::state::ServerState;
+use super::plan::Placement;
+use super::{Host, ParsedRequest, Pause, Session, pubsub};
+use crate::acl::denied::Denial;
+use crate::commands::databases::{anchor_in_zero, qualify};
+use crate::commands::table::resolve;
+use crate::commands::unsupported::data_type_of;
+use crate::exec::transaction::{Args, Transaction};
+use crate::exec::{Command, Flag, Run, is_keyword, text};
+use crate::resp::failure::Failure;
 
 /// Maximum number of arguments of an administrative command, which runs in one step.
 const ARGUMENT_COUNT_MAX: usize = 10_000;
@@ -24,6 +22,20 @@ const PREVIEW_BYTES_MAX: usize = 128;
 
 /// The number of arguments before the request that `GRIDKV WITH level` wraps.
 const PREFIX_COUNT: usize = 3;
+
+/// Parses a consistency level: a name or a number of replicas.
+pub fn parse_level(arg: &[u8]) -> Result<Level, Failure> {
+    let count = || text(arg).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
+    Ok(match arg {
+        _ if is_keyword(arg, "one") => Level::One,
+        _ if is_keyword(arg, "quorum") => Level::Quorum,
+        _ if is_keyword(arg, "all") => Level::All,
+        _ if is_keyword(arg, "linearizable") => Level::Linearizable,
+        _ => Level::Count(count().ok_or_else(|| {
+            Failure::text("ERR expected one, quorum, all, linearizable or a number of replicas")
+        })?),
+    })
+}
 
 /// Returns the level of `GRIDKV WITH` and the wrapped command, which is `None` if it is unknown.
 pub(super) fn parse_with_level(
@@ -37,77 +49,57 @@ pub(super) fn parse_with_level(
     Ok((level, command))
 }
 
-impl ServerState {
-    /// Returns true if a starting member must learn the current users and scripts before `command`.
-    #[cold]
-    fn needs_catalog(&self, command: &Command) -> bool {
-        let is_affected = command.has(Flag::NeedsCatalog)
-            || (command.has(Flag::NoAuth)
-                && command.has(Flag::Secret)
-                && !self.shared.users.allows_anonymous());
-        is_affected && !self.is_joining()
+/// Fails if a request may write, and fewer replicas are reachable than `min_replicas` requires.
+#[inline]
+fn check_replicas(host: &impl Host, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
+    let min_replicas = host.settings().min_replicas;
+    if min_replicas > 0
+        && command.has(Flag::Write)
+        && host.reachable_replica_count(command, args) <= min_replicas
+    {
+        return Err(Failure::text("NOREPLICAS Not enough good replicas to write."));
     }
-
-    /// Fails if a request may write, and fewer replicas are reachable than `min_replicas` requires.
-    #[inline]
-    pub(super) fn check_replicas(&self, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
-        if self.settings.min_replicas == 0 || !command.has(Flag::Write) {
-            return Ok(());
-        }
-        let count = view_of(self).map_or(0, |view| {
-            let tokens = command.key_positions(args).map(|at| self.token_key().token(args[at]));
-            let lowest = tokens.map(|token| view.reachable_count(Some(token))).min();
-            lowest.unwrap_or_else(|| view.reachable_count(None))
-        });
-        if count <= self.settings.min_replicas {
-            return Err(Failure::text("NOREPLICAS Not enough good replicas to write."));
-        }
-        Ok(())
-    }
-
-    /// Like [`ServerState::check_replicas`], for all requests of a transaction.
-    pub(super) fn check_queued_replicas(&self, queued: &Transaction) -> Result<(), Failure> {
-        if self.settings.min_replicas == 0 {
-            return Ok(());
-        }
-        let check = |index| self.check_replicas(queued.command(index), &queued.args(index));
-        (0..queued.request_count()).try_for_each(check)
-    }
-
-    /// Returns the reason why a command on a key cannot start yet. Commands without keys are not
-    /// held back by load, so a core with a slow disk or neighbour still reports its state.
-    #[inline]
-    pub(super) fn admission_pause(&self, command: &Command, token: Token) -> Option<Pause> {
-        if self.client_pause.is_some_and(|pause| pause.delays(command)) {
-            return Some(Pause::Blocked);
-        }
-        if self.awaits_catalog && self.needs_catalog(command) {
-            return Some(Pause::Blocked);
-        }
-        // A publication may have to be held, and shares the links to the peers.
-        let is_scarce =
-            || self.core.has_held() || self.core.replication.iter().any(|it| it.is_window_full());
-        if command.keys.first == 0 && !(command.effects.announces() && is_scarce()) {
-            return None;
-        }
-        if self.is_full() {
-            return Some(Pause::CoreFull);
-        }
-        if command.is_barrier() || self.core.shards.layout().core_count == 1 {
-            return None;
-        }
-        let core = self.core.shards.core_of(token);
-        if self.core.has_capacity_for(core) { None } else { Some(Pause::Blocked) }
-    }
+    Ok(())
 }
 
-impl Session {
+/// Like [`check_replicas`], for all requests of a transaction.
+pub(super) fn check_queued_replicas(host: &impl Host, queued: &Transaction) -> Result<(), Failure> {
+    if host.settings().min_replicas == 0 {
+        return Ok(());
+    }
+    let check = |index| check_replicas(host, queued.command(index), &queued.args(index));
+    (0..queued.request_count()).try_for_each(check)
+}
+
+/// Returns the reason why a command on a key cannot start yet. Commands without keys are not
+/// held back by load, so a core with a slow disk or neighbour still reports its state.
+#[inline]
+pub(super) fn admission_pause(host: &impl Host, command: &Command, token: Token) -> Option<Pause> {
+    if host.is_paused(command) {
+        return Some(Pause::Blocked);
+    }
+    let core = host.core();
+    // A publication may have to be held, and shares the links to the peers.
+    let is_scarce = || core.has_held() || core.replication.iter().any(|it| it.is_window_full());
+    if command.keys.first == 0 && !(command.effects.announces() && is_scarce()) {
+        return None;
+    }
+    if host.is_full() {
+        return Some(Pause::CoreFull);
+    }
+    if command.is_barrier() || core.shards.layout().core_count == 1 {
+        return None;
+    }
+    if core.has_capacity_for(core.shards.core_of(token)) { None } else { Some(Pause::Blocked) }
+}
+
+impl<H: Host> Session<H> {
     /// Replaces `GRIDKV WITH` by the request that it wraps, and returns the level. A request that is going
     /// to be rejected stays as it is.
     #[cold]
     pub(super) fn unwrap_level(
         &self,
-        state: &ServerState,
+        host: &H,
         parsed: &mut ParsedRequest,
         request: &[u8],
     ) -> Option<Level> {
@@ -117,7 +109,7 @@ impl Session {
             && self.client.user.check(outer, &args).is_ok();
         let (level, command) = is_allowed.then(|| parse_with_level(&args))?.ok()?;
         if let Some(key) = command.and_then(|it| args.get(PREFIX_COUNT + it.keys.first)) {
-            parsed.token = self.token_of(state, key);
+            parsed.token = self.token_of(host, key);
         }
         drop(args);
         parsed.command = command;
@@ -129,13 +121,13 @@ impl Session {
     #[inline]
     pub(super) fn qualify<'a>(
         &self,
-        state: &ServerState,
+        host: &H,
         command: &Command,
         args: &mut Args<'a>,
         keys: &'a mut Vec<u8>,
     ) -> Result<(), Failure> {
         qualify(self.client.next_database(), command, args, keys)?;
-        if state.token_key().database_zero() == DatabaseZero::Single {
+        if host.token_key().database_zero() == DatabaseZero::Single {
             anchor_in_zero(command, args);
         }
         Ok(())
@@ -143,10 +135,10 @@ impl Session {
 
     /// Returns the token of a key in the current input.
     #[inline]
-    pub(super) fn token_of(&self, state: &ServerState, name: &[u8]) -> Token {
+    pub(super) fn token_of(&self, host: &H, name: &[u8]) -> Token {
         match self.client.next_database() {
-            Database::ZERO => state.token_key().token(name),
-            database => state.token_key().token(&database.key(name)),
+            Database::ZERO => host.token_key().token(name),
+            database => host.token_key().token(&database.key(name)),
         }
     }
 
@@ -154,36 +146,33 @@ impl Session {
     #[inline]
     pub(super) fn check_and_admit(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         (command, token): (&'static Command, Token),
         arguments: &[&[u8]],
         request_bytes: usize,
     ) {
         if let Some(failure) = self.precheck(command, arguments.len()) {
-            self.reject(state, &failure);
+            self.reject(host, &failure);
         } else if (!self.client.user.is_unrestricted() || command.has_channels())
             && let Err(denial) = self.client.user.check(command, arguments)
         {
-            self.deny(state, denial);
+            self.deny(host, denial);
         } else if self.outer_level.is_none()
-            && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
+            && let Some(moved) = host.redirect(&mut self.client, command, token, arguments)
         {
-            self.reject(state, &moved);
-        } else if let Err(failure) = state.check_replicas(command, arguments) {
-            self.reject(state, &failure);
+            self.reject(host, &moved);
+        } else if let Err(failure) = check_replicas(host, command, arguments) {
+            self.reject(host, &failure);
         } else {
-            if state.has_monitors() {
-                state.monitor(&mut self.client, command, arguments);
-            }
-            state.recorder.requests.begin(command);
+            host.on_admitted(&mut self.client, command, arguments);
             if command.is_barrier() || self.client.multi.is_some() {
-                state.summarize(&mut self.client, command, arguments);
+                host.summarize(&mut self.client, command, arguments);
             }
             let header = self.header(command, token);
             if self.client.tracking.is_none() {
-                self.admit(state, header, command, arguments, request_bytes);
+                self.admit(host, header, command, arguments, request_bytes);
             } else {
-                self.admit_tracked(state, header, arguments, request_bytes);
+                self.admit_tracked(host, header, arguments, request_bytes);
             }
         }
     }
@@ -216,7 +205,7 @@ impl Session {
     #[inline]
     pub(super) fn must_await_all(
         &self,
-        state: &ServerState,
+        host: &H,
         command: Option<&Command>,
         args: &[&[u8]],
         has_level: bool,
@@ -224,40 +213,34 @@ impl Session {
         let may_overtake = |command: &Command| {
             (command.may_overtake()
                 && !matches!(command.run, Run::Publish(_))
-                && !(state.is_replicated() && self.can_pipeline(state, command, args)))
-                || super::merged::is_isolated(state, command, args)
+                && !self.can_pipeline(host, command, args))
+                || Placement::of(host).is_isolated(command, args)
         };
         self.replies.waiting_count() > 0 && (has_level || command.is_some_and(may_overtake))
     }
 
-    pub(super) fn reject_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
+    pub(super) fn reject_unknown(&mut self, host: &mut H, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // Close the connection: the following lines may be commands chosen by a web page
             // (cross-protocol scripting).
             self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
         } else {
-            self.reject(state, &unknown_command(arguments));
+            self.reject(host, &unknown_command(arguments));
         }
     }
 
     /// Replies to a request for which the client's user lacks permission.
     #[cold]
-    pub(super) fn deny(&mut self, state: &mut ServerState, denial: Denial) {
+    pub(super) fn deny(&mut self, host: &mut H, denial: Denial) {
         let failure = denial.failure(&self.client.user);
-        self.log_denial(state, denial, "toplevel");
-        self.reject(state, &failure);
-    }
-
-    pub(super) fn log_denial(&self, state: &ServerState, denial: Denial, context: &'static str) {
-        let address = self.client.address.to_redis_format();
-        let user = Some(&*self.client.user);
-        state.shared.users.acl_log.record(denial, context, user, address, state.now);
+        host.log_denial(&self.client, denial, "toplevel");
+        self.reject(host, &failure);
     }
 
     /// Replies with an error, and marks an open transaction as aborted.
-    pub(super) fn reject(&mut self, state: &mut ServerState, failure: &Failure) {
-        self.flush_merged(state);
-        state.counters.errors.count(failure.to_string());
+    pub fn reject(&mut self, host: &mut H, failure: &Failure) {
+        self.flush_merged(host);
+        host.count_error(failure.to_string().as_bytes());
         if let Some(multi) = &mut self.client.multi {
             multi.is_aborted = true;
         }

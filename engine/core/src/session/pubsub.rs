@@ -1,22 +1,18 @@
-//! The subscriptions, pushed messages and client-side cache of a client; see
-//! [`feed`](crate::server::feed).
+//! The subscriptions, pushed messages and client-side cache of a client.
 
-use gridkv_core::commands::strings::len_to_i64;
-use gridkv_core::exec::request::RequestHeader;
-use gridkv_core::exec::{Command, Flag, Run};
-use gridkv_core::pubsub::directory::Receivers;
-use gridkv_core::pubsub::router::PublishIntent;
-use gridkv_core::pubsub::tracking::Mode;
-use gridkv_core::pubsub::{TopicKind, check_channel};
-use gridkv_core::replies::Gather;
-use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
-use gridkv_core::resp::Reply;
-use gridkv_core::resp::failure::Failure;
-
-use super::Session;
-use crate::server::driver::ServerCore;
-use crate::server::feed::Feed;
-use crate::server::state::ServerState;
+use super::{Confirmation, Host, Session};
+use crate::commands::strings::len_to_i64;
+use crate::exec::request::RequestHeader;
+use crate::exec::{Command, Flag, Run};
+use crate::pubsub::directory::Receivers;
+use crate::pubsub::router::PublishIntent;
+use crate::pubsub::subscriptions::SubscribingClient;
+use crate::pubsub::tracking::Mode;
+use crate::pubsub::{TopicKind, check_channel};
+use crate::replies::Gather;
+use crate::replies::shared::{SharedBacklog, SharedFrame};
+use crate::resp::Reply;
+use crate::resp::failure::Failure;
 
 /// Returns whether a RESP2 client in subscribed mode may send this command.
 pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
@@ -34,36 +30,46 @@ pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
     ))
 }
 
-impl Session {
+impl<H: Host> Session<H> {
     /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`,
     /// `SSUBSCRIBE channel [channel ...]`, for some of the names. Returns false if one has failed.
     pub(super) fn subscribe(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         command: &Command,
         kind: TopicKind,
         names: &[&[u8]],
     ) -> bool {
         let mut replies = Vec::new();
         let result = names.iter().try_for_each(|name| {
-            Feed::subscribe(state, &self.client, self.connection, kind, name)?;
-            self.confirm_subscription(state, command, kind, Some(name), &mut replies);
+            self.add_subscription(host, kind, name)?;
+            self.confirm_subscription(host, command, kind, Some(name), &mut replies);
             Ok(())
         });
-        self.await_peers(state, names);
+        self.await_peers(host, names);
         self.replies.buffer().extend(replies);
-        result.inspect_err(|failure| self.reject(state, failure)).is_ok()
+        result.inspect_err(|failure| self.reject(host, failure)).is_ok()
+    }
+
+    fn add_subscription(&self, host: &mut H, kind: TopicKind, name: &[u8]) -> Result<(), Failure> {
+        let user = &self.client.user;
+        let subscriber = SubscribingClient {
+            client: self.client.id,
+            connection: self.connection,
+            user: (!user.is_unrestricted()).then_some(&user.name[..]),
+            accounts: host.accounts_for(user),
+        };
+        let now = host.instant();
+        host.subscriptions().subscribe(now, &subscriber, kind, name)
     }
 
     /// In a cluster, holds back the following replies with an empty deferred one, until the other
     /// nodes know of the changed subscriptions.
-    fn await_peers(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let directory = &state.node.pubsub.directory;
+    fn await_peers(&mut self, host: &mut H, args: &[&[u8]]) {
+        let directory = host.router().directory();
         if directory.confirmed_version() < directory.interest_version() {
-            let reply_position = self.defer_reply(state, Gather::One, 1, args);
-            state.when_confirmed(Box::new(move |host: &mut ServerCore| {
-                host.server.deliver_chunks(&mut host.state, reply_position, Vec::new());
-            }));
+            let reply_position = self.defer_reply(host, Gather::One, 1, args);
+            host.when_confirmed(Confirmation::Reply(reply_position));
         }
     }
 
@@ -71,26 +77,26 @@ impl Session {
     /// subscriptions of that kind, and returns false if more remain.
     pub(super) fn unsubscribe(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         command: &Command,
         kind: TopicKind,
         args: &[&[u8]],
     ) -> bool {
         let (removes_all, old_counts) = (args.is_empty(), self.client.subscription_counts);
         let names = match args {
-            [] => state.feed.fanout.subscriptions.first_names(self.client.id, kind),
+            [] => host.subscriptions().first_names(self.client.id, kind),
             _ => args.iter().map(|name| name.to_vec()).collect(),
         };
         let mut replies = Vec::new();
         if names.is_empty() {
-            self.confirm_subscription(state, command, kind, None, &mut replies);
+            self.confirm_subscription(host, command, kind, None, &mut replies);
         }
         for name in names {
-            state.feed.unsubscribe(self.client.id, kind, &name);
-            self.confirm_subscription(state, command, kind, Some(&name), &mut replies);
+            host.subscriptions().unsubscribe(self.client.id, kind, &name);
+            self.confirm_subscription(host, command, kind, Some(&name), &mut replies);
         }
         if self.client.subscription_counts != old_counts {
-            self.await_peers(state, args);
+            self.await_peers(host, args);
         }
         self.replies.buffer().extend(replies);
         !removes_all || self.client.subscription_counts[kind as usize] == 0
@@ -100,13 +106,13 @@ impl Session {
     /// sent even after `CLIENT REPLY OFF`.
     fn confirm_subscription(
         &mut self,
-        state: &ServerState,
+        host: &mut H,
         command: &Command,
         kind: TopicKind,
         name: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) {
-        self.client.subscription_counts = state.feed.fanout.subscriptions.counts(self.client.id);
+        self.client.subscription_counts = host.subscriptions().counts(self.client.id);
         let [channels, patterns, shard_channels] = self.client.subscription_counts;
         let mut reply = Reply::new(out, self.client.protocol);
         reply.push(3);
@@ -120,25 +126,25 @@ impl Session {
     }
 
     /// `PUBLISH channel message`, `SPUBLISH channel message`
-    pub(super) fn publish(&mut self, state: &mut ServerState, kind: TopicKind, args: &[&[u8]]) {
+    pub(super) fn publish(&mut self, host: &mut H, kind: TopicKind, args: &[&[u8]]) {
         if let Err(failure) = check_channel(args[1]) {
-            return self.reject(state, &failure);
+            return self.reject(host, &failure);
         }
-        let receivers = state.routing.router.publish(&mut self.publisher, kind, args[1], args[2]);
-        let count = self.visible_count(receivers);
+        let receivers = host.router_mut().publish(&mut self.publisher, kind, args[1], args[2]);
+        let count = self.visible_count(host, receivers);
         self.reply(|reply| reply.integer(count));
     }
 
     /// Returns the reply to a publication.
-    pub(super) fn visible_count(&self, receivers: Receivers) -> i64 {
-        let covers_cluster = self.client.scope.covers_cluster(self.client.core_port.as_deref());
+    pub(super) fn visible_count(&self, host: &H, receivers: Receivers) -> i64 {
+        let covers_cluster = host.sees_all_subscribers(&self.client);
         len_to_i64(if covers_cluster { receivers.cluster } else { receivers.node })
     }
 
     /// Returns the buffer for one push message. The message is deferred if it would otherwise land
     /// between the parts of a reply.
     #[inline]
-    pub(in crate::server) fn push_buffer(&mut self) -> &mut Vec<u8> {
+    pub fn push_buffer(&mut self) -> &mut Vec<u8> {
         if self.is_within_reply() {
             return self.deferred_pushes.buffer();
         }
@@ -147,7 +153,7 @@ impl Session {
     }
 
     /// Like [`Session::push_buffer`], for a frame that is queued by reference.
-    pub(crate) fn push_shared(&mut self, frame: &SharedFrame) {
+    pub fn push_shared(&mut self, frame: &SharedFrame) {
         if self.is_within_reply() {
             self.deferred_pushes.share(frame);
         } else {
@@ -159,21 +165,22 @@ impl Session {
         self.incremental.is_some()
     }
 
-    pub(crate) fn shared_backlog(&self) -> Option<SharedBacklog> {
+    /// Returns its unsent frames that are shared with other subscribers, if there are any.
+    pub fn shared_backlog(&self) -> Option<SharedBacklog> {
         self.deferred_pushes.shared_backlog(&self.replies)
     }
 
     /// Returns whether a command must wait because this client, or all clients together, publish
     /// faster than a core can deliver.
     #[cold]
-    pub(super) fn is_throttled(&self, state: &ServerState, command: &Command) -> bool {
+    pub(super) fn is_throttled(&self, host: &H, command: &Command) -> bool {
         let intent = match command.run {
             Run::Publish(_) => PublishIntent::Certain,
             Run::Exec | Run::EvalSha | Run::Once => PublishIntent::Possible,
             _ if command.is_script() => PublishIntent::Possible,
             _ => return false,
         };
-        state.routing.router.must_wait(self.publisher, intent)
+        host.router().must_wait(self.publisher, intent)
     }
 
     /// Admits a request from a client that has tracking enabled, after recording the keys that the
@@ -181,7 +188,7 @@ impl Session {
     #[cold]
     pub(super) fn admit_tracked(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         header: RequestHeader,
         args: &[&[u8]],
         request_bytes: usize,
@@ -195,11 +202,11 @@ impl Session {
             Mode::OptIn => tracking.has_caching_override,
             Mode::OptOut => !tracking.has_caching_override,
         };
-        let once = matches!(command.run, Run::Once).then(|| self.parse_once(state, args));
+        let once = matches!(command.run, Run::Once).then(|| self.parse_once(host, args));
         let mut track_reads = |command: &Command, args: &[&[u8]]| {
             is_cached |= command.has(Flag::SetsCaching) && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
-                command.key_args(args).iter().for_each(|key| state.feed.trackers.on_read(id, key));
+                command.key_args(args).iter().for_each(|key| host.on_tracked_read(id, key));
             }
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
@@ -216,6 +223,6 @@ impl Session {
             }
             Some(_) => {}
         }
-        self.admit(state, header, command, args, request_bytes);
+        self.admit(host, header, command, args, request_bytes);
     }
 }

@@ -11,7 +11,8 @@ use gridkv_storage::ReceiveBuffer;
 pub(crate) const LONG_INPUT_BYTES: usize = 1 << 20;
 
 /// The unserved input of a connection.
-pub(crate) enum Input {
+pub enum Input {
+    /// Any input, in a buffer that grows as it arrives.
     Growing(Vec<u8>),
     /// A request with a large value, in memory that a store can keep without copying.
     Large(ReceiveBuffer),
@@ -37,8 +38,9 @@ impl Deref for Input {
 
 impl Input {
     /// Appends a prefix of `bytes` and returns its length. It stops where a large buffer becomes
-    /// full, so that the request in it can be served in place. See [`append`] for `announced_len`.
-    pub(crate) fn append(&mut self, bytes: &[u8], announced_len: usize) -> usize {
+    /// full, so that the request in it can be served in place. The whole request will have about
+    /// `announced_len` bytes, which determines how the buffer grows.
+    pub fn append(&mut self, bytes: &[u8], announced_len: usize) -> usize {
         match self {
             Self::Growing(input) => {
                 append(input, bytes, announced_len);

@@ -2,9 +2,7 @@
 
 use gridkv_storage::{ReceivePool, SHARED_VALUE_BYTES_MIN};
 
-use super::{Pause, Session};
-use crate::server::connection::input::Input;
-use crate::server::state::ServerState;
+use super::{Host, Input, Pause, Session};
 
 /// Space in a large buffer for the arguments after the value, such as `PX 60000 NX`.
 const TRAILING_BYTES: usize = 96;
@@ -13,18 +11,13 @@ const TRAILING_BYTES: usize = 96;
 /// sent a proportional amount of data.
 const RESERVED_PER_RECEIVED_BYTE: usize = 8;
 
-impl Session {
+impl<H: Host> Session<H> {
     /// Serves the buffered input followed by `bytes`, and buffers what remains.
-    pub(in crate::server) fn receive(
-        &mut self,
-        state: &mut ServerState,
-        mut bytes: &[u8],
-        pool: &mut ReceivePool,
-    ) -> Pause {
+    pub fn receive(&mut self, host: &mut H, mut bytes: &[u8], pool: &mut ReceivePool) -> Pause {
         self.received_bytes = self.received_bytes.saturating_add(bytes.len());
         loop {
             let pause = if self.input.is_empty() {
-                let (consumed, pause) = self.advance(state, bytes);
+                let (consumed, pause) = self.advance(host, bytes);
                 if consumed == bytes.len() {
                     return pause;
                 }
@@ -32,9 +25,9 @@ impl Session {
                 pause
             } else {
                 bytes = &bytes[self.input.append(bytes, self.parser.expected_len())..];
-                self.serve_buffered(state)
+                self.serve_buffered(host)
             };
-            self.prepare_large_value(state, pool);
+            self.prepare_large_value(host, pool);
             if bytes.is_empty() {
                 return pause;
             }
@@ -42,17 +35,17 @@ impl Session {
     }
 
     /// Serves the buffered input.
-    pub(in crate::server) fn serve_buffered(&mut self, state: &mut ServerState) -> Pause {
+    pub fn serve_buffered(&mut self, host: &mut H) -> Pause {
         let (input, mut pause) = (std::mem::take(&mut self.input), None);
         let may_share = input.len() >= self.parser.announced_len();
         self.input = input.serve(may_share, |input, shared| {
             if shared.is_some() {
-                state.core.offer(shared.as_ref());
+                host.core_mut().offer(shared.as_ref());
             }
-            let (consumed, reason) = self.advance(state, input);
+            let (consumed, reason) = self.advance(host, input);
             pause = Some(reason);
             if shared.is_some() {
-                state.core.offer(None);
+                host.core_mut().offer(None);
             }
             consumed
         });
@@ -61,11 +54,7 @@ impl Session {
 
     /// Moves a request whose first large value has begun to arrive into a buffer of its final size.
     /// `input_limit` also bounds the total capacity of these buffers.
-    pub(in crate::server) fn prepare_large_value(
-        &mut self,
-        state: &ServerState,
-        pool: &mut ReceivePool,
-    ) {
+    pub fn prepare_large_value(&mut self, host: &H, pool: &mut ReceivePool) {
         let Input::Growing(input) = &self.input else { return };
         let end = self.parser.announced_len();
         if end < SHARED_VALUE_BYTES_MIN || input.is_empty() || input.len() > end / 2 {
@@ -76,7 +65,7 @@ impl Session {
         if value_len >= SHARED_VALUE_BYTES_MIN
             && value_offset < SHARED_VALUE_BYTES_MIN
             && end / RESERVED_PER_RECEIVED_BYTE <= self.received_bytes
-            && pool.filling_bytes() + capacity <= state.settings.input_limit
+            && pool.filling_bytes() + capacity <= host.settings().input_limit
         {
             let mut large = Input::Large(pool.allocate(capacity, value_offset));
             large.append(input, end);

@@ -9,78 +9,51 @@ use std::sync::Arc;
 
 use gridkv_cluster::Slot;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::slot_transaction::{encode, mark_monitored, routing_key};
-use gridkv_core::commands::table::resolve;
-use gridkv_core::exec::request::RequestHeader;
-use gridkv_core::exec::transaction::{Args, Transaction};
-use gridkv_core::exec::{Command, Flag, Run};
-use gridkv_core::machine::Submission;
-use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 
-use super::{Session, WINDOW_BYTES};
-use crate::server::connection::input::LONG_INPUT_BYTES;
-use crate::server::state::ServerState;
+use super::plan::Placement;
+use super::state::input::LONG_INPUT_BYTES;
+use super::{Host, Session, WINDOW_BYTES};
+use crate::commands::slot_transaction::{encode, mark_monitored};
+use crate::commands::table::resolve;
+use crate::exec::request::RequestHeader;
+use crate::exec::transaction::{Args, Transaction};
+use crate::exec::{Command, Flag, Run};
+use crate::machine::Submission;
+use crate::reply_to::{ReplyPosition, ReplyTo};
 
 /// Maximum transactions of one client in flight. The size of their replies is not known in advance.
 /// A lower limit splits the concurrent jobs of a queue worker into several consensus rounds.
 const PIPELINE_DEPTH_MAX: usize = 64;
 
-/// Returns a key of the transaction if the leader of that key's slot can run all of it.
-pub(super) fn leader_key<'t>(
-    state: &ServerState,
-    transaction: &'t Transaction,
-) -> Option<&'t [u8]> {
-    routing_key(state.token_key(), transaction.keys()).filter(|_| transaction.is_executable())
-}
-
 fn may_publish(command: &Command) -> bool {
     command.is_script() || matches!(command.run, Run::Publish(_))
 }
 
-impl Session {
-    /// Returns true if a command such as `MGET` or `MSET` runs as a transaction in a cluster.
-    pub(super) fn is_slot_transaction(
-        &self,
-        state: &ServerState,
-        command: &Command,
-        args: &[&[u8]],
-    ) -> bool {
-        args.len() >= 2 + command.keys.step
-            && !(command.is_per_key_read() && self.client.consistency == Level::One)
-            && routing_key(
-                state.token_key(),
-                command.key_indexes(args.len()).map(|index| args[index]),
-            )
-            .is_some()
-    }
-
-    /// Returns true if a request in a cluster is only queued, or is a transaction that can start
+impl<H: Host> Session<H> {
+    /// Returns true if a request is only queued, or is a transaction for a leader that can start
     /// while earlier requests are in flight.
-    pub(super) fn can_pipeline(
-        &self,
-        state: &ServerState,
-        command: &Command,
-        args: &[&[u8]],
-    ) -> bool {
+    pub(super) fn can_pipeline(&self, host: &H, command: &Command, args: &[&[u8]]) -> bool {
+        let placement = Placement::of(host);
         let (key, publishes) = match (&self.client.multi, &command.run) {
             _ if !command.accepts_arity(args.len()) => return false,
             (Some(_), _) if !command.has(Flag::Immediate) => return true,
             (Some(multi), Run::Exec) => {
                 let queued = &multi.transaction;
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
-                (leader_key(state, queued), commands.any(may_publish))
+                (placement.leader_key_of(queued), commands.any(may_publish))
             }
             (None, Run::MultiKey(_) | Run::EvalSha) if !command.has(Flag::Blocking) => {
-                (routing_key(state.token_key(), command.key_args(args)), may_publish(command))
+                (placement.leader_key(command.key_args(args)), may_publish(command))
             }
             (None, Run::Once) => {
-                return self.parse_once(state, args).is_ok_and(|(_, inner, args)| {
-                    !may_publish(inner) || self.can_pipeline(state, inner, args)
+                return self.parse_once(host, args).is_ok_and(|(_, inner, args)| {
+                    placement.leader_key(inner.key_args(args)).is_some()
+                        && (!may_publish(inner) || self.can_pipeline(host, inner, args))
                 });
             }
             _ => return false,
         };
-        key.is_some_and(|key| !publishes || self.awaits_only(state.token_key().slot(key)))
+        key.is_some_and(|key| !publishes || self.awaits_only(host.token_key().slot(key)))
     }
 
     /// Returns true if all requests in flight are transactions of `slot`.
@@ -92,44 +65,44 @@ impl Session {
     /// Encodes a transaction as a request on `key`.
     fn leader_request<'t>(
         &self,
-        state: &ServerState,
+        host: &H,
         transaction: &'t Transaction,
         key: &'t [u8],
         once: Option<(&'t [u8], u64)>,
     ) -> (RequestHeader, Vec<Cow<'t, [u8]>>) {
         let mut args = encode(transaction, key, &self.client.user, once);
-        if state.has_monitors() {
+        if host.router().directory().has_monitors() {
             mark_monitored(&mut args);
         }
         let command = resolve(&args[0], || Some(&args[1])).expect("the command is in the table");
-        let token = state.token_key().token(key);
+        let token = host.token_key().token(key);
         (RequestHeader { level: Level::Linearizable, ..self.header(command, token) }, args)
     }
 
     /// Sends a transaction on one slot whose reply has no slot in the reply queue.
     pub(super) fn send_to_leader(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         transaction: &Transaction,
         reply_position: ReplyPosition,
     ) {
-        self.send_to_leader_as(state, self.client.id, transaction, reply_position);
+        self.send_to_leader_as(host, self.client.id, transaction, reply_position);
     }
 
     /// Like [`Session::send_to_leader`], on behalf of the client with this ID.
     pub(super) fn send_to_leader_as(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         client: u64,
         transaction: &Transaction,
         reply_position: ReplyPosition,
     ) {
         let key = transaction.keys().next().expect("the transaction has a key");
-        let (mut header, args) = self.leader_request(state, transaction, key, None);
+        let (mut header, args) = self.leader_request(host, transaction, key, None);
         header.client = client;
-        self.client.record_request(state, &header);
+        host.on_submitted(&mut self.client, &header);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
-        state.core.submit(Submission::Key {
+        host.core_mut().submit(Submission::Key {
             header,
             args: &args,
             reply_to: ReplyTo::Client(reply_position),
@@ -139,42 +112,42 @@ impl Session {
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.
     pub(super) fn run_at_leader(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         transaction: Transaction,
         key: &[u8],
         once: Option<(&[u8], u64)>,
     ) {
         if transaction.memory_bytes() < LONG_INPUT_BYTES {
-            return self.defer_to_leader(state, &transaction, key, once);
+            return self.defer_to_leader(host, &transaction, key, once);
         }
         let transaction = Arc::new(transaction);
-        let previous = state.core.offer(Some(&transaction.share()));
-        self.defer_to_leader(state, &transaction, key, once);
-        state.core.offer(previous.as_ref());
+        let previous = host.core_mut().offer(Some(&transaction.share()));
+        self.defer_to_leader(host, &transaction, key, once);
+        host.core_mut().offer(previous.as_ref());
     }
 
     fn defer_to_leader(
         &mut self,
-        state: &mut ServerState,
+        host: &mut H,
         transaction: &Transaction,
         key: &[u8],
         once: Option<(&[u8], u64)>,
     ) {
-        let (header, args) = self.leader_request(state, transaction, key, once);
+        let (header, args) = self.leader_request(host, transaction, key, once);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
         let token = header.token;
         let (sequence, is_only_slot) =
             (self.replies.next_sequence(), self.awaits_only(token.slot()));
         let effects = transaction.effects();
-        if self.must_hold(state, effects, token) {
-            self.reserve_for(state, header, &args);
-            self.hold(state, (header, effects), &args, sequence);
+        if self.must_hold(host, effects, token) {
+            self.reserve_for(host, header, &args);
+            self.hold(host, (header, effects), &args, sequence);
         } else {
-            self.defer_key(state, (header, effects), &args);
+            self.defer_key(host, (header, effects), &args);
         }
         self.pipelined_slot = is_only_slot.then(|| (token.slot(), self.replies.next_sequence()));
         if self.replies.waiting_count() >= PIPELINE_DEPTH_MAX
-            || state.value_bytes_max(args.len()) >= WINDOW_BYTES
+            || host.expected_bytes(args.len()) >= WINDOW_BYTES
         {
             self.barrier = Some(sequence);
         }
