@@ -5,7 +5,8 @@
 //! anything else, including errors, which are left to [`Parser`](crate::resp::Parser).
 
 use arrayvec::ArrayVec;
-use gridkv_cluster::Token;
+use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::{Token, TokenKey};
 
 use crate::commands::table::find;
 use crate::exec::{Command, Flag, Run};
@@ -82,6 +83,31 @@ impl<'i> SimpleBatch<'i> {
             }
         }
         Some(())
+    }
+
+    /// Replaces the names by the stored keys of `database`, which it writes to `buffer`, and computes
+    /// their tokens. No name may be reserved, or too long for the prefix.
+    pub fn qualify(&mut self, database: Database, token_key: &TokenKey, buffer: &'i mut Vec<u8>) {
+        let prefix = database.prefix();
+        buffer.clear();
+        for request in self.iter() {
+            buffer.extend_from_slice(prefix);
+            buffer.extend_from_slice(request.args[1]);
+        }
+        let (mut keys, mut start) = (&buffer[..], 0);
+        for (entry, token) in self.entries.iter().zip(&mut self.tokens) {
+            let key = &mut self.args[start + 1];
+            (*key, keys) = keys.split_at(prefix.len() + key.len());
+            *token = token_key.token(key);
+            start += entry.arg_count;
+        }
+    }
+
+    /// Ends the batch before the first request that is not allowed.
+    pub fn retain_while(&mut self, is_allowed: impl Fn(&SimpleRequest<'_>) -> bool) {
+        let count = self.iter().take_while(is_allowed).count();
+        self.entries.truncate(count);
+        self.tokens.truncate(count);
     }
 
     /// Returns the tokens of the requests' keys, in order.
@@ -175,6 +201,20 @@ mod tests {
         }
         assert_eq!(checked_count(&encode(&["GET a"; 40])), REQUEST_COUNT_MAX);
         assert_eq!(checked_count(&encode(&["HMGET h 1 2 3 4 5 6 7"; 40])), ARG_COUNT_MAX / 9);
+    }
+
+    #[test]
+    fn qualified_batch_has_stored_keys() {
+        let (database, token_key) = (Database::new(3).unwrap(), crate::machine::tests::token_key());
+        let (input, mut buffer) =
+            (encode(&["SET a 1", "GET bc", "GET denied", "GET d"]), Vec::new());
+        let mut batch = SimpleBatch::default();
+        batch.parse(&input, |_| Token::MIN);
+        batch.qualify(database, &token_key, &mut buffer);
+        batch.retain_while(|request| request.args[1] != database.key(b"denied"));
+        let keys = [database.key(b"a"), database.key(b"bc")];
+        assert_eq!(batch.iter().map(|it| it.args[1]).collect::<Vec<_>>(), keys);
+        assert_eq!(batch.tokens(), keys.map(|key| token_key.token(&key)));
     }
 
     #[test]

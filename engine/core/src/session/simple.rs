@@ -1,11 +1,12 @@
 //! The fast path for [simple requests](crate::commands::simple_batch).
 //!
 //! It does what [`Session::execute`] does, but checks once per batch that no feature applies, such
-//! as ACL rules, tracking or a transaction. A simple request cannot enable one. The limits on output
+//! as tracking or a transaction. A simple request cannot enable one. The limits on output
 //! and waiting work are checked again after each request that is large or has to wait.
 
 use bytes::Bytes;
-use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::Token;
+use gridkv_cluster::model::token::database::{Database, is_reserved};
 
 use super::{Host, ReplyMode, Session};
 use crate::account::WorkBudget;
@@ -15,6 +16,9 @@ use crate::machine::PlainRequest;
 use crate::reply_to::PartOutcome;
 use crate::wait::Completed;
 
+/// In a numbered database, a longer name takes the general path. This bounds the buffer of keys.
+const NAME_BYTES_MAX: usize = 1 << 10;
+
 impl<H: Host> Session<H> {
     /// Serves one batch of simple requests from the start of `input`. Returns the number of bytes
     /// consumed, which is 0 if the general path must handle the next request.
@@ -23,29 +27,69 @@ impl<H: Host> Session<H> {
         if !self.allows_fast_path(host) {
             return 0;
         }
+        let requests = &input[..input.len().min(host.settings().input_limit)];
+        if self.client.database != Database::ZERO {
+            return self.serve_numbered(host, requests, input.len());
+        }
         let mut batch = SimpleBatch::default();
         let (known_token, token_key) = (host.context().known_token, host.token_key());
-        batch.parse(
-            &input[..input.len().min(host.settings().input_limit)],
-            |key| match known_token {
-                Some((address, token)) if address == key.as_ptr().addr() => Some(token),
-                _ => token_key.unreserved_token(key),
-            },
-        );
+        batch.parse(requests, |key| match known_token {
+            Some((address, token)) if address == key.as_ptr().addr() => Some(token),
+            _ => token_key.unreserved_token(key),
+        });
+        self.serve_batch(host, &mut batch, input.len())
+    }
+
+    /// Like [`Session::serve_simple`], in a numbered database. `requests` is the start of an input of
+    /// `input_len` bytes.
+    #[inline(never)]
+    fn serve_numbered(&mut self, host: &mut H, requests: &[u8], input_len: usize) -> usize {
+        let database = self.client.database;
+        let mut keys = std::mem::take(&mut host.context_mut().key_buffer);
+        let consumed = {
+            let mut batch = SimpleBatch::default();
+            // The token is computed once the name has its prefix.
+            batch.parse(requests, |name| {
+                (name.len() <= NAME_BYTES_MAX && !is_reserved(name)).then_some(Token::MIN)
+            });
+            batch.qualify(database, host.token_key(), &mut keys);
+            self.serve_batch(host, &mut batch, input_len)
+        };
+        host.context_mut().key_buffer = keys;
+        consumed
+    }
+
+    /// Serves a batch from the start of an input of `input_len` bytes, up to the first request that the
+    /// user may not send. Returns the number of bytes consumed.
+    #[inline(always)]
+    fn serve_batch(
+        &mut self,
+        host: &mut H,
+        batch: &mut SimpleBatch<'_>,
+        input_len: usize,
+    ) -> usize {
+        if !self.client.user.is_unrestricted() {
+            self.drop_denied(batch);
+        }
         if batch.tokens().len() > 1 {
             host.core().shards.prefetch(batch.tokens());
         }
         self.replies.begin();
         let was_idle = self.replies.is_drained() && self.sending_bytes == 0;
-        let consumed = self.run_simple(host, &batch);
+        let consumed = self.run_simple(host, batch);
         if let [token] = *batch.tokens()
             && was_idle
-            && consumed == input.len()
+            && consumed == input_len
             && !host.core().shards.owns(token)
         {
             host.lend_path(&mut self.transport, self.replies.next_sequence() - 1, token);
         }
         consumed
+    }
+
+    #[inline(never)]
+    fn drop_denied(&self, batch: &mut SimpleBatch<'_>) {
+        batch.retain_while(|it| self.client.user.check(it.command, it.args).is_ok());
     }
 
     /// Runs requests until one must wait for capacity, or may be redirected or held. Returns the
@@ -111,8 +155,6 @@ impl<H: Host> Session<H> {
     fn allows_fast_path(&self, host: &H) -> bool {
         let client = &self.client;
         client.is_authenticated
-            && client.user.is_unrestricted()
-            && client.database == Database::ZERO
             && client.multi.is_none()
             && client.tracking.is_none()
             && client.reply_mode == ReplyMode::On

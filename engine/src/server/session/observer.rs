@@ -216,6 +216,7 @@ impl Observer for ServerState {
     fn count_small(&mut self, client: &mut Client, command: &Command, count: u32) {
         client.has_used_data = true;
         self.counters.commands += u64::from(count);
+        self.counters.database_commands[client.database.index()] += u64::from(count);
         self.recorder.requests.count(command, count);
     }
 
@@ -234,6 +235,7 @@ impl Observer for ServerState {
     ) {
         let SimpleRequest { args, token, len, .. } = request;
         self.counters.commands += 1;
+        self.counters.database_commands[client.database.index()] += 1;
         self.recorder.requests.end(len, reply_bytes, outcome == PartOutcome::Failed);
         self.recorder.requests.hot_keys.record(token, args[1], reply_bytes);
         self.log_if_large(RequestSizes { request_bytes: len, reply_bytes }, args, client);

@@ -29,6 +29,8 @@ pub struct SessionContext<H: HostTypes> {
     pub known_token: Option<(usize, Token)>,
     /// Buffer for the requests that are parsed together.
     pub(super) batch: ParsedBatch,
+    /// Buffer for the stored keys of a batch on the fast path.
+    pub(super) key_buffer: Vec<u8>,
 }
 
 impl<H: HostTypes> SessionContext<H> {
@@ -41,6 +43,7 @@ impl<H: HostTypes> SessionContext<H> {
             awaits_users: false,
             known_token: None,
             batch: ParsedBatch::new(),
+            key_buffer: Vec::new(),
         }
     }
 }
