@@ -8,16 +8,19 @@
 //! | module | content |
 //! |---|---|
 //! | `node` | cores, mailboxes, disks and time |
-//! | `connection` | how requests reach a core |
+//! | `client` | exchanges bytes with a real session |
+//! | `host`, `tasks` | the services that a session needs, and the commands that run as tasks |
 //! | `workload`, `history` | client requests and their replies |
 //! | `fanout` | a separate scenario: publishers, and subscribers that read at different speeds |
 //! | `properties` | the checked properties, one per file |
 
-mod connection;
+mod client;
 mod fanout;
 mod history;
+mod host;
 mod node;
 mod properties;
+mod tasks;
 mod transactions;
 mod workload;
 
@@ -26,7 +29,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use self::connection::Connection;
+use self::client::Connection;
 use self::node::{Node, NodeOptions};
 use crate::report::Report;
 use crate::{Failure, RunSummary, eprint_line, panic_message};
@@ -48,6 +51,7 @@ fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
     drop(gridkv_cluster::probe::take());
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
+    properties::fast_path_serves_every_client(node);
     // Restart so that the records on disk are no longer cached.
     node.borrow_mut().restart();
     properties::work_is_bounded(node);
@@ -69,6 +73,7 @@ fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
 
 /// Runs the node until all clients have finished or the node has crashed.
 fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection)) {
+    node.borrow_mut().sessions.clear();
     let connections = (0..client_count).map(|_| Connection::open(node));
     let mut clients: Vec<_> = connections.map(|it| (it.core, Box::pin(client(it)))).collect();
     while !clients.is_empty() {
@@ -100,6 +105,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "probe: a transaction is condemned",
         "clock jumps",
         "remainders of merged requests",
+        "split transactions",
         "aborts by WATCH",
         "evictions",
         "shared reads",

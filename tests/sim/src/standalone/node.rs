@@ -1,7 +1,7 @@
 //! The cores of the standalone node, with their mailboxes, disks and injected faults.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,8 +15,7 @@ use gridkv_core::exec::job::Job;
 use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
-use gridkv_core::pubsub::published;
-use gridkv_core::replies::ReplyQueue;
+use gridkv_core::session::{Session, deliver_owned_part, deliver_part, publish_attached};
 use gridkv_core::shard::{Layout, Shard, ShardOptions};
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Disk as _, Faults, SimulatedDisk};
@@ -24,6 +23,7 @@ use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
 
 use super::history::History;
+use super::host::{CoreHost, VALUE_BYTES_MAX};
 use crate::report::Report;
 use crate::scarcity::Scarcity;
 use crate::workloads::shared_reads::SharedReads;
@@ -59,6 +59,8 @@ pub(super) struct NodeOptions {
     pub(super) value_bytes: usize,
     /// No request starts on a core while this many bytes of requests wait there.
     waiting_bytes_max: usize,
+    /// No request of a client is served while it has this many bytes of unread replies.
+    output_limit: usize,
 }
 
 impl NodeOptions {
@@ -83,6 +85,7 @@ impl NodeOptions {
             free_disk_bytes: rng.bool().then(|| rng.u64(..2 << 20)),
             value_bytes: [3_000, 3_000, 30_000, 100_000, 200_000][rng.usize(..5)],
             waiting_bytes_max: [1, usize::MAX][rng.usize(..2)],
+            output_limit: [64 << 10, 64 << 20][rng.usize(..2)],
         }
     }
 }
@@ -94,18 +97,10 @@ pub(super) enum Envelope {
     Stopped,
 }
 
-/// The replies of a connection.
-#[derive(Default)]
-pub(super) struct Socket {
-    pub(super) replies: ReplyQueue<(), ()>,
-    /// Set from the time [`CoreOutput::HoldResolved`] is requested until it arrives.
-    pub(super) is_held: bool,
-}
-
 pub(super) struct Node {
     pub(super) options: NodeOptions,
     /// `None` for a core that has stopped.
-    pub(super) cores: Vec<Option<Core>>,
+    pub(super) cores: Vec<Option<CoreHost>>,
     /// Indexed by core. They remain after their core has stopped.
     pub(super) shared_reads: Vec<SharedReads>,
     pub(super) disks: Vec<SimulatedDisk>,
@@ -113,7 +108,9 @@ pub(super) struct Node {
     capacities: Vec<Option<u64>>,
     /// Mailboxes, indexed by receiver and sender.
     pub(super) mailboxes: Vec<Vec<VecDeque<Envelope>>>,
-    pub(super) sockets: Vec<Socket>,
+    /// The sessions of the current clients, by connection.
+    pub(super) sessions: BTreeMap<u64, Session<CoreHost>>,
+    pub(super) connection_count: u64,
     pub(super) now: Now,
     pub(super) iteration_count: u64,
     pub(super) mail_count: u64,
@@ -137,7 +134,8 @@ impl Node {
             disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
             capacities: vec![None; options.layout.shard_count.into()],
             mailboxes: Vec::new(),
-            sockets: Vec::new(),
+            sessions: BTreeMap::new(),
+            connection_count: 0,
             now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
             iteration_count: 0,
             mail_count: 0,
@@ -157,17 +155,18 @@ impl Node {
         let shards = ShardOptions {
             token_key: crate::token_key(),
             durability: Durability::Commit,
-            value_bytes_max: 1 << 20,
+            value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
             sequencer: Arc::default(),
             memory_budget: Arc::default(),
             changed_keys: Rc::default(),
         };
+        let scripts = Rc::default();
         let core = |id| {
             let stores = layout.shards_of(id).map(|index| self.open_store(index)).collect();
             let clock =
                 Rc::new(ManualClock { step: self.options.clock_step, ..ManualClock::default() });
-            Some(Core::new(CoreSetup {
+            let core = Core::new(CoreSetup {
                 id,
                 layout,
                 stores,
@@ -175,7 +174,15 @@ impl Node {
                 waiting_bytes_max: self.options.waiting_bytes_max,
                 clock,
                 replication: None,
-            }))
+            });
+            let longest_value = Arc::clone(&shards.longest_value);
+            Some(CoreHost::new(
+                core,
+                Rc::clone(&scripts),
+                longest_value,
+                self.options.output_limit,
+                self.now,
+            ))
         };
         self.cores = (0..layout.core_count).map(core).collect();
         if !self.recover() {
@@ -188,8 +195,8 @@ impl Node {
             core.budget().working_memory().replace(Arc::clone(&working_memory));
             Scarcity::from_seed(self.rng.u64(..)).apply(core);
         }
-        let open_indexes = SharedReads::open;
-        self.shared_reads = self.cores.iter_mut().flatten().map(open_indexes).collect();
+        self.shared_reads =
+            self.cores.iter_mut().flatten().map(|core| SharedReads::open(core)).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.mailboxes = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;
@@ -270,7 +277,7 @@ impl Node {
         }
     }
 
-    pub(super) fn core(&mut self, id: usize) -> &mut Core {
+    pub(super) fn core(&mut self, id: usize) -> &mut CoreHost {
         self.cores[id].as_mut().expect("the core is running")
     }
 
@@ -293,11 +300,12 @@ impl Node {
         if self.has_faults {
             self.inject_fault()?;
         }
-        let (id, wall) = (self.random_core(), self.now.wall);
+        let (id, now) = (self.random_core(), self.now);
         let spent =
             if self.has_faults && self.rng.u8(..8) == 0 { WorkBudget::PER_ITERATION } else { 0 };
         let core = self.core(id);
-        core.shards.set_now(wall);
+        core.now = now;
+        core.shards.set_now(now.wall);
         core.budget().reset();
         core.budget().add(spent);
         for from in 0..self.cores.len() {
@@ -327,12 +335,15 @@ impl Node {
             Envelope::Mail(Mail::Replies(batch)) => {
                 for reply in batch.iter() {
                     let slot = self.core(to).match_reply(&reply);
-                    let replies = &mut self.socket(slot.connection).replies;
-                    let (bytes, _) = published::detach(reply.bytes);
-                    match reply.value {
-                        Some(value) => replies.deliver_value(slot.sequence, value.clone()),
-                        None => replies.deliver(slot.sequence, reply.part, bytes),
-                    };
+                    let host = self.cores[to].as_mut().expect("the core is running");
+                    match (self.sessions.get_mut(&slot.connection), reply.value) {
+                        (Some(session), Some(value)) => {
+                            session.deliver_value(host, slot.sequence, value.clone());
+                        }
+                        (session, _) => {
+                            deliver_part(host, session, slot.sequence, reply.part, reply.bytes)
+                        }
+                    }
                 }
                 self.core(to).recycle(Mail::Replies(batch));
             }
@@ -348,22 +359,7 @@ impl Node {
         self.shared_reads[id].check_next_key(self.cores[id].as_mut().expect("the core is running"));
         self.core(id).run_iteration(now);
         while let Some(output) = self.core(id).poll_output() {
-            match output {
-                CoreOutput::ReplyPart(slot, part, bytes) => {
-                    let (reply, _) = published::detach(&bytes);
-                    self.socket(slot.connection).replies.deliver(slot.sequence, part, reply);
-                }
-                CoreOutput::Reply(slot, mut reply) => {
-                    reply.truncate(published::detach(&reply).0.len());
-                    self.socket(slot.connection).replies.deliver_chunks(slot.sequence, vec![reply]);
-                }
-                CoreOutput::Remainder(slot, rest) => {
-                    self.report.add("remainders of merged requests", 1);
-                    self.core(id).submit(Submission::Transaction(*rest, slot));
-                }
-                CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
-                CoreOutput::Replication(_) => unreachable!("the node is standalone"),
-            }
+            self.execute(id, output);
         }
         self.cores[id].as_mut().expect("the core is running").post(|to, mail| {
             if self.mailboxes[to][id].len() >= self.options.mail_count_max {
@@ -378,8 +374,43 @@ impl Node {
         }
     }
 
-    pub(super) fn socket(&mut self, connection: u64) -> &mut Socket {
-        &mut self.sockets[connection as usize]
+    fn execute(&mut self, id: usize, output: CoreOutput) {
+        let host = self.cores[id].as_mut().expect("the core is running");
+        match output {
+            CoreOutput::ReplyPart(slot, part, bytes) => {
+                let session = self.sessions.get_mut(&slot.connection);
+                deliver_owned_part(host, session, slot.sequence, part, bytes);
+            }
+            CoreOutput::Reply(slot, mut reply) => {
+                let (session, host) = self.session_on(slot.connection, id);
+                reply.truncate(publish_attached(host, Some(session), &reply).len());
+                session.deliver_chunks(host, slot.sequence, vec![reply]);
+            }
+            CoreOutput::Remainder(slot, rest) => {
+                self.report.add("remainders of merged requests", 1);
+                self.session(slot.connection).on_remainder(slot, rest);
+            }
+            CoreOutput::HoldResolved(connection) => {
+                if let Some(session) = self.sessions.get_mut(&connection) {
+                    session.awaited_hold = None;
+                }
+            }
+            CoreOutput::Replication(_) => unreachable!("the node is standalone"),
+        }
+    }
+
+    pub(super) fn session(&mut self, connection: u64) -> &mut Session<CoreHost> {
+        self.sessions.get_mut(&connection).expect("the connection is open")
+    }
+
+    /// Returns a session together with its core.
+    pub(super) fn session_on(
+        &mut self,
+        connection: u64,
+        core: usize,
+    ) -> (&mut Session<CoreHost>, &mut CoreHost) {
+        let session = self.sessions.get_mut(&connection).expect("the connection is open");
+        (session, self.cores[core].as_mut().expect("the core is running"))
     }
 
     fn is_disk_full(&self) -> bool {

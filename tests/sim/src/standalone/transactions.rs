@@ -11,7 +11,7 @@ use gridkv_core::commands::embedded::transaction::{
 };
 use gridkv_core::error::Error;
 
-use super::connection::Connection;
+use super::client::Connection;
 use crate::{token_key, token_of};
 
 /// One attempt, which reads keys and then appends to all of them.

@@ -6,13 +6,12 @@ use std::time::Duration;
 use gridkv_cluster::{Timestamp, Token};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job;
-use gridkv_core::exec::transaction::Watch;
 use gridkv_core::resp::Value;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::shard::{Key, Shard, roll_logs};
+use gridkv_core::shard::{Shard, roll_logs};
 use gridkv_storage::file::{RestoreWindow, cuts_of_copies, read_copies};
 
-use super::connection::Connection;
+use super::client::Connection;
 use super::history::{Action, List, Outcome};
 use super::transactions::Attempt;
 use crate::token_of;
@@ -117,12 +116,12 @@ pub(super) async fn run_client(client: Connection) {
             67..69 if options.has_disks => client.snapshot(keys).await,
             69..71 if options.has_flushes => {
                 let number = client.begin(&[], Action::Remove);
-                client.complete_write(number, &client.flush().await);
+                client.complete_write(number, &client.request("FLUSHALL").await);
             }
             71..73 => {
                 let number = client.begin(keys, Action::Remove);
                 let line = format!("DEL {}", keys.join(" "));
-                client.complete_write(number, &client.exec(&[line], Vec::new()).await);
+                client.complete_write(number, &client.exec(&[line]).await);
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
             80..83 | 100..104 => client.use_ballast().await,
@@ -175,11 +174,12 @@ impl Connection {
         let reply = match self.random(4) {
             3 => {
                 let (declared, all) = (&keys[self.random(keys.len())], keys.join(" "));
-                self.atomic(&format!("EVAL {APPEND_UNDECLARED} 1 {declared} {number}, {all}")).await
+                self.request(&format!("EVAL {APPEND_UNDECLARED} 1 {declared} {number}, {all}"))
+                    .await
             }
             0 => {
                 let line = format!("EVAL {APPEND_ALL} {} {} {number},", keys.len(), keys.join(" "));
-                self.atomic(&line).await
+                self.request(&line).await
             }
             kind => {
                 let mut lines = line_per_key(keys, |key| format!("APPEND {key} {number},"));
@@ -190,8 +190,12 @@ impl Connection {
                 if self.random(3) == 0 {
                     let listing = ["DBSIZE", "KEYS group-*", "RANDOMKEY", "SCAN 0"][self.random(4)];
                     lines.insert(self.random(lines.len()), listing.to_owned());
+                } else if self.random(3) == 0 {
+                    // The executor cannot run this command, so the session splits the transaction.
+                    self.node().report.count("split transactions");
+                    lines.insert(self.random(lines.len()), "SELECT 0".to_owned());
                 }
-                self.exec(&lines, Vec::new()).await
+                self.exec(&lines).await
             }
         };
         self.complete_write(number, &reply);
@@ -207,7 +211,7 @@ impl Connection {
             lines.push(format!("EVAL {APPEND_UNDECLARED} 1 {} {number}, {all}", keys[0]));
             numbers.push(number);
         }
-        let replies = self.merged(&lines).await;
+        let replies = self.pipeline(&lines).await;
         assert_eq!(replies.len(), numbers.len(), "each script has a reply");
         numbers.into_iter().zip(&replies).for_each(|(number, it)| self.complete_write(number, it));
     }
@@ -216,30 +220,25 @@ impl Connection {
         let (number, millis) = (self.begin(keys, Action::AppendExpiring), 1 + self.random(10));
         let appends = line_per_key(keys, |key| format!("APPEND {key} {number},"));
         let lines = [appends, line_per_key(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
-        self.complete_write(number, &self.exec(&lines, Vec::new()).await);
+        self.complete_write(number, &self.exec(&lines).await);
     }
 
     /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the
     /// longer values.
     async fn append_watched(&self, keys: &[String]) {
-        let mut watches = Vec::new();
-        for key in keys {
-            let (token, name) = (token_of(key.as_bytes()), key.clone());
-            let (job, job_result) = job::retryable(move |shards| {
-                Watch::capture(shards.by_token(token), Key { bytes: name.as_bytes(), token }, None)
-            });
-            let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
-            watches.push(watch);
-        }
-        let reply = self.atomic(&format!("MGET {}", keys.join(" "))).await;
-        let Some(lists) = parse_lists(&reply) else { return };
-        assert_eq!(watches.len(), lists.len());
+        let reads = ["WATCH", "MGET"].map(|name| format!("{name} {}", keys.join(" ")));
+        let replies = self.pipeline(&reads).await;
+        let (Value::Simple(_), Some(lists)) = (&replies[0], parse_lists(&replies[1])) else {
+            self.request("UNWATCH").await;
+            return;
+        };
+        assert_eq!(keys.len(), lists.len());
         let number = self.begin(keys, Action::Append);
         let text = |list: &List| {
             list.iter().chain([&number]).map(|it| format!("{it},")).collect::<String>()
         };
         let lines = keys.iter().zip(&lists).map(|(key, list)| format!("SET {key} {}", text(list)));
-        self.complete_write(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
+        self.complete_write(number, &self.exec(&lines.collect::<Vec<_>>()).await);
     }
 
     /// Reads and appends as `Handle::transaction` does. The reads of a failed attempt are checked too.
@@ -288,10 +287,10 @@ impl Connection {
     async fn read(&self, keys: &[String]) {
         let (number, all) = (self.begin(keys, Action::Read(Vec::new())), keys.join(" "));
         let reply = match self.random(4) {
-            3 => self.atomic(&format!("EVAL_RO {READ_UNDECLARED} 0 {all}")).await,
-            0 => self.atomic(&format!("MGET {all}")).await,
-            1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len())).await,
-            _ => self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await,
+            3 => self.request(&format!("EVAL_RO {READ_UNDECLARED} 0 {all}")).await,
+            0 => self.request(&format!("MGET {all}")).await,
+            1 => self.request(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len())).await,
+            _ => self.exec(&line_per_key(keys, |key| format!("GET {key}"))).await,
         };
         self.complete_read(number, &reply);
     }
@@ -329,9 +328,9 @@ impl Connection {
         let value = "v".repeat(1 + self.random(value_bytes));
         let sets = line_per_key(&keys, |key| format!("SET {key} {value}"));
         match self.random(5) {
-            0 => drop(self.atomic(&format!("DEL {}", keys.join(" "))).await),
-            1 => drop(self.atomic(&format!("MGET {}", keys.join(" "))).await),
-            2 => drop(self.exec(&sets, Vec::new()).await),
+            0 => drop(self.request(&format!("DEL {}", keys.join(" "))).await),
+            1 => drop(self.request(&format!("MGET {}", keys.join(" "))).await),
+            2 => drop(self.exec(&sets).await),
             _ => drop(self.pipeline(&sets).await),
         }
     }
@@ -357,7 +356,7 @@ impl Connection {
         };
         let reads = [a, b].map(|key| format!("LRANGE {key} 0 -1"));
         let lines = [push, format!("LTRIM {a} 0 7"), change, reads[1].clone()];
-        let mut replies = vec![self.exec(&lines, Vec::new()).await];
+        let mut replies = vec![self.exec(&lines).await];
         replies.extend(self.pipeline(&reads).await);
         let damaged = Value::Error(Failure::from(Error::Corrupt).to_string().into());
         for reply in replies {
@@ -372,9 +371,9 @@ impl Connection {
         let mut keys = ["left", "right"].map(|name| format!("{name}-{pair}"));
         keys.rotate_left(self.random(2));
         let number = self.begin(&keys, Action::Rename);
-        self.complete_write(number, &self.atomic(&format!("RENAME {}", keys.join(" "))).await);
+        self.complete_write(number, &self.request(&format!("RENAME {}", keys.join(" "))).await);
         let number = self.begin(&keys, Action::Read(Vec::new()));
-        if let Value::Integer(count) = self.atomic(&format!("EXISTS {}", keys.join(" "))).await {
+        if let Value::Integer(count) = self.request(&format!("EXISTS {}", keys.join(" "))).await {
             self.node().history.complete_read(number, Action::Count(count));
         }
     }
@@ -382,32 +381,35 @@ impl Connection {
     /// Scans the write-once keys.
     pub(super) async fn scan_keys(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
-        let Ok(keys) = self.scan_tokens([10, 256][self.random(2)]).await else { return };
+        let Some(keys) = self.scan_tokens([10, 256][self.random(2)]).await else { return };
         let mut counts = vec![0; self.node().options.filler_count];
         keys.iter().for_each(|key| counts[parse_list(&key[FILLER.len()..])[0]] += 1);
         self.node().history.complete_read(number, Action::Scan(counts));
     }
 
-    /// Scans with `KEYS`, `SCAN` or `CLUSTERSCAN`.
-    async fn scan_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
+    /// Scans with `KEYS`, `SCAN` or `CLUSTERSCAN`. Returns `None` after an error.
+    async fn scan_tokens(&self, budget: usize) -> Option<Vec<Vec<u8>>> {
         let keys_in = |reply: &Value| match reply {
             Value::Array(keys) => keys.iter().map(bulk_bytes).collect::<Vec<_>>(),
             other => panic!("expected an array of keys: {other:?}"),
         };
+        let send = async |line: &str| {
+            Some(self.request(line).await).filter(|reply| !matches!(reply, Value::Error(_)))
+        };
         let name = match self.random(4) {
-            0 => return Ok(keys_in(&self.scan_command(&format!("KEYS {FILLER}*")).await?)),
+            0 => return Some(keys_in(&send(&format!("KEYS {FILLER}*")).await?)),
             1 => "CLUSTERSCAN",
             _ => "SCAN",
         };
         let (mut all, mut cursor) = (Vec::new(), "0".to_owned());
         loop {
             let line = format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}");
-            let reply = self.scan_command(&line).await?;
+            let reply = send(&line).await?;
             let Value::Array(parts) = reply else { panic!("expected an array from {name}") };
             cursor = String::from_utf8(bulk_bytes(&parts[0])).expect("a cursor is text");
             all.extend(keys_in(&parts[1]));
             if cursor == "0" {
-                return Ok(all);
+                return Some(all);
             }
         }
     }

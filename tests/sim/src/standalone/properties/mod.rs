@@ -2,6 +2,7 @@
 //! whether the property applied to it.
 
 mod each_request_completes;
+mod fast_path_serves_every_client;
 mod lock_without_holder_is_free;
 mod reads_see_acknowledged_writes;
 mod renamed_key_has_one_name;
@@ -13,6 +14,7 @@ mod transactions_are_isolated_and_atomic;
 mod work_is_bounded;
 
 pub(super) use self::each_request_completes::each_request_completes;
+pub(super) use self::fast_path_serves_every_client::fast_path_serves_every_client;
 pub(super) use self::lock_without_holder_is_free::lock_without_holder_is_free;
 pub(super) use self::subscribers_are_isolated::{DELAY_ROUNDS_MAX, subscribers_are_isolated};
 pub(super) use self::work_is_bounded::work_is_bounded;

@@ -3,7 +3,7 @@
 
 use gridkv_core::resp::Value;
 
-use crate::standalone::connection::Connection;
+use crate::standalone::client::Connection;
 use crate::standalone::node::Node;
 use crate::standalone::workload::{filler, filler_value};
 use crate::standalone::{SharedNode, serve};
@@ -32,10 +32,10 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
             "MULTI" | "scripts" => {
                 let read = if kind == "MULTI" { "GET" } else { READ_BY_SCRIPT };
                 let lines: Vec<String> = keys().map(|key| format!("{read} {key}")).collect();
-                client.exec(&lines, Vec::new()).await
+                client.exec(&lines).await
             }
             "MGET" => {
-                client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" "))).await
+                client.request(&format!("MGET {}", keys().collect::<Vec<_>>().join(" "))).await
             }
             _ => return client.scan_keys().await,
         };
