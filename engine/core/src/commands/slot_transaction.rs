@@ -157,7 +157,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     let user = take_user(&mut args)?;
     let requests = parse_requests(args)?;
     call.view.read_ahead_keys(declared_keys(&watches, &requests))?;
-    if call.view.batch.is_lookahead {
+    if call.view.batch.is_lookahead() {
         return Err(Error::Busy.into());
     }
     let grouping = if *kind == b"multi" { Grouping::Multi(&watches) } else { Grouping::Merged };

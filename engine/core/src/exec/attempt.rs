@@ -131,7 +131,7 @@ impl Attempt {
     /// Returns the state of a request whose inline attempt on `shard` has just had to wait.
     pub(crate) fn after_wait(view: &mut View) -> Self {
         view.store().defer_large_loads();
-        let has_missed_page = view.is_in_batch() && view.batch.has_missed_page;
+        let has_missed_page = view.is_in_batch() && view.batch.has_missed_page();
         let needs_task = view.store().missing.needs_task || has_missed_page;
         Self { suspended: needs_task.then(Box::default), inline_result: None }
     }
@@ -160,7 +160,7 @@ impl Attempt {
         } else {
             gridkv_cluster::probe!(true, "a batch waits for memory");
             // A later command might pause, and have the batch retried in every iteration.
-            view.batch.is_closed = true;
+            view.batch.close();
             view.store().wait_for_capacity();
         }
         is_covered
@@ -319,9 +319,8 @@ impl Suspended {
                 .writes
                 .iter()
                 .for_each(|it| view.changed_keys().on_write(&it.mutation(Version::ZERO)));
-            let batch = &mut view.batch;
-            batch.absent.extend_from_slice(&output.absent);
-            (batch.has_written, batch.has_parts, batch.is_closed) = (true, true, true);
+            view.batch.add_absent(output.absent.iter().cloned());
+            view.batch.on_parts_written();
         } else if part != PartOutcome::Failed && self.batch.is_none() {
             self.batch = commit_task(view, output, self.may_commit_in_steps)?;
         }
@@ -330,7 +329,7 @@ impl Suspended {
         }
         gridkv_cluster::probe!(true, "a task completes");
         if execution.reply_id.is_some() {
-            view.batch.is_closed = true;
+            view.batch.close();
         } else if out.is_empty() && !view.is_in_batch() {
             *out = std::mem::take(&mut output.result.1);
         } else {
@@ -403,9 +402,9 @@ impl Execution {
         }
         let mut has_run = false;
         while self.output.is_none() {
-            view.batch.is_optimistic = !is_strict;
+            view.batch.set_optimistic(!is_strict);
             let served = self.serve(view);
-            view.batch.is_optimistic = false;
+            view.batch.set_optimistic(false);
             // A pause also releases the records that were pinned for earlier steps.
             served.inspect_err(|_| _ = has_run.then(|| view.store().pause()))?;
             if self.task.exchange().awaits_validation && !self.validate_so_far(view)? {
@@ -530,9 +529,9 @@ impl Execution {
     /// Validates the next reads that only a batch can invalidate. Fails with [`Error::Busy`] until
     /// all have been examined.
     fn validate_settled(&mut self, view: &mut View) -> Result<()> {
-        if self.validation.last != Some(view.batch.last) {
+        if self.validation.last != Some(view.batch.last()) {
             self.fetch_used_keys(view)?;
-            self.validation = Validation { last: Some(view.batch.last), ..Validation::default() };
+            self.validation = Validation { last: Some(view.batch.last()), ..Validation::default() };
         }
         let Validation { next, unsettled, newest, .. } = &mut self.validation;
         let count = view.slice.step_work.div_ceil(PART_WORK).max(VALIDATED_COUNT_MIN);
@@ -561,7 +560,7 @@ impl Execution {
             Some(version) => view.confirm_version(read.key(), *version),
             None => view.contains(read.key()).map(|exists| !exists),
         });
-        view.batch.last_read.0 = view.batch.last_read.0.max(*newest);
+        view.batch.on_read(*newest);
         Ok(!unchanged?.contains(&false))
     }
 }
@@ -575,7 +574,7 @@ fn commit_task<T>(
 ) -> Result<Option<SteppedBatch>> {
     view.budget().add(writes.len() * WorkBudget::REQUEST);
     if view.is_in_batch() {
-        view.batch.absent.extend_from_slice(absent);
+        view.batch.add_absent(absent.iter().cloned());
         writes.iter().try_for_each(|it| {
             let mutation = it.mutation(Version::ZERO);
             view.with_role(it.role, |view| view.write_in_batch(it.token, mutation)).map(drop)

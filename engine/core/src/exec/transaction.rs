@@ -95,7 +95,7 @@ impl Watch {
             watch.alarm = Some(view.inspect(key, |shard, key| shard.absences.watch(key.token))?);
         } else if alarm.is_some() {
             // A leader that reads an expired record replaces it by a tombstone.
-            let buffered = view.is_in_batch().then_some(view.batch.last_read.0);
+            let buffered = view.is_in_batch().then_some(view.batch.read_version());
             watch.tombstone = Some(view.tombstone_version(key)?).max(buffered);
             watch.alarm = alarm.cloned();
         }

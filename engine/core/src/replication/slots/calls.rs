@@ -256,16 +256,16 @@ impl SlotRequest {
         let shard = shards.by_token(token);
         self.local_result = shard.take_write_set_error().err().map(|error| Err(Box::new(error)));
         let (_, copies) = shard.end_batch();
-        if shard.batch.has_missed && !records.is_empty() && self.start_task(shard) {
+        if shard.batch.has_missed() && !records.is_empty() && self.start_task(shard) {
             self.step_task(shard, records);
             return false;
         }
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
         let missing =
-            List::<&[u8]>::new(&shard.batch.missing).iter().map(|key| (key, Version::MAX));
+            List::<&[u8]>::new(shard.batch.missing()).iter().map(|key| (key, Version::MAX));
         let versions = records.iter().map(|it| (it.key, it.version)).chain(missing);
         pack_all(&mut reads, versions.map(|(key, version)| Mutation::new(key, None, version)));
-        if !shard.batch.has_missed && self.local_result.is_none() {
+        if !shard.batch.has_missed() && self.local_result.is_none() {
             pack_all(
                 &mut writes,
                 copies
@@ -284,7 +284,7 @@ impl SlotRequest {
                 writes: List::new(&writes),
             }],
         );
-        !shard.batch.has_missed && writes.is_empty()
+        !shard.batch.has_missed() && writes.is_empty()
     }
 
     /// Returns false if the call cannot run as a task.

@@ -38,7 +38,9 @@ impl SlotHost<'_> {
         view.batch.confine(step.slot);
         view.batch.start_command(step.version);
         let was_paused = view.store().missing.start_command();
-        view.batch.is_lookahead = step.is_lookahead;
+        if step.is_lookahead {
+            view.batch.begin_lookahead();
+        }
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
         let attempt = if step.is_first { attempt } else { &mut Attempt::default() };
@@ -49,24 +51,24 @@ impl SlotHost<'_> {
         let view = self.shards.by_token(self.slot.first());
         let written_bytes = view.write_set_bytes().saturating_sub(earlier_bytes);
         let must_wait = step.is_lookahead
-            || view.batch.has_missed
+            || view.batch.has_missed()
             || view.store().must_retry()
             || !attempt.charge_result(view, written_bytes + reply_bytes);
         let checked = view.take_write_set_error();
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         view.end_savepoint(savepoint, keeps_writes);
-        view.batch.has_written &= keeps_writes;
-        view.batch.has_parts &= keeps_writes;
-        if std::mem::take(&mut view.batch.is_lookahead) {
+        view.batch.end_command(keeps_writes);
+        if step.is_lookahead {
             view.store().missing.end_lookahead(was_paused);
         }
         if must_wait {
             return (Ran::Waiting, Ok(Version::ZERO));
         }
         self.reply_bytes += reply_bytes;
-        self.lookups.hit_count += view.batch.hit_count;
-        self.lookups.miss_count += view.batch.miss_count;
-        let ran = if view.batch.has_written { Ran::Wrote } else { Ran::Read };
+        let (hit_count, miss_count) = view.batch.lookup_counts();
+        self.lookups.hit_count += hit_count;
+        self.lookups.miss_count += miss_count;
+        let ran = if view.batch.has_written() { Ran::Wrote } else { Ran::Read };
         (ran, checked.map(|()| view.batch.result_version()))
     }
 
@@ -108,7 +110,7 @@ impl SlotHost<'_> {
                 }
             };
             let view = shards.by_token(token);
-            if is_long_reply(view, reply, view.batch.has_written)
+            if is_long_reply(view, reply, view.batch.has_written())
                 && !attempt.is_suspended()
                 && matches!(outcome, Ok(CommandOutcome::Reply(_)))
             {
@@ -191,7 +193,7 @@ impl Conditional<'_> {
         let view = shards.by_token(self.token);
         // A small record costs several times its bytes.
         if self.writes.bytes().len() > view.slice.piece_work() / 4 {
-            let mut work = LargeConditional(self, view.batch.version.timestamp);
+            let mut work = LargeConditional(self, view.batch.version().timestamp);
             match attempt.run(shards, self.token, &mut work, reply)? {
                 PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),
                 PartOutcome::Wait => return Err(Error::Busy),
@@ -271,7 +273,7 @@ fn run_conditional(
     }
     reply.clear();
     for write in writes.iter() {
-        write_backdated(view, write, view.batch.version.timestamp, View::write_in_batch)?;
+        write_backdated(view, write, view.batch.version().timestamp, View::write_in_batch)?;
     }
     Ok(CommandOutcome::Reply(&[]))
 }

@@ -220,8 +220,7 @@ impl Host for SlotHost<'_> {
     }
 
     fn begin_batch(&mut self, current: Current, last: Ballot, announced_work: usize) {
-        let batch = &mut self.view().batch;
-        (batch.last, batch.announced_work) = (last, announced_work);
+        self.view().batch.follow(last, announced_work);
         (self.spent_before, self.reply_bytes) = (self.shards.budget().spent(), 0);
         let writes = std::mem::take(&mut self.state.effects.get_or_insert_default().writes);
         self.shards.by_token(self.slot.first()).begin_batch(self.slot, current, writes);
@@ -248,7 +247,7 @@ impl Host for SlotHost<'_> {
     fn is_batch_full(&mut self) -> bool {
         self.state.spent + self.shards.budget().spent() - self.spent_before
             >= WorkBudget::PER_ITERATION
-            || self.view().batch.is_closed
+            || self.view().batch.is_closed()
             || self.view().write_set_bytes() + self.reply_bytes >= BATCH_BYTES
     }
 
@@ -257,13 +256,8 @@ impl Host for SlotHost<'_> {
         let (mut effects, view) = (self.state.effects.take().unwrap_or_default(), self.view());
         let current;
         (current, effects.writes) = view.end_batch();
-        effects.has_parts = view.batch.has_parts;
-        effects.unannounced_work =
-            std::mem::take(&mut view.batch.unannounced_work).max(view.store().awaited_bytes());
-        std::mem::swap(&mut effects.missing, &mut view.batch.missing);
-        std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
-        std::mem::swap(&mut effects.absent, &mut view.batch.absent);
-        let needs_slot = std::mem::take(&mut view.batch.needs_slot);
+        let needs_slot = view.batch.report(&mut effects);
+        effects.unannounced_work = effects.unannounced_work.max(view.store().awaited_bytes());
         effects.awaits_catch_up = needs_slot && self.anti_entropy.is_behind();
         if needs_slot {
             self.anti_entropy.expedite_merge(self.now, self.slot.first());

@@ -618,7 +618,7 @@ fn task_is_validated_again_after_another_batch() {
             let view = shards.by_token(token);
             view.begin_batch(token.slot(), leader::slots::Current::All, Default::default());
             view.batch.start_command(Version::MAX);
-            view.batch.last.sequence = sequence;
+            view.batch.follow(leader::Ballot { sequence, ..view.batch.last() }, 0);
             part = request.run(shards, &mut attempt, &mut reply);
             shards.by_token(token).end_batch();
             shards.store(token).discard_waits();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gridkv_cluster::leader::Ballot;
-use gridkv_cluster::leader::slots::{Current, KeyList};
+use gridkv_cluster::leader::slots::{Current, Effects, KeyList};
 use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
@@ -35,39 +35,39 @@ pub(crate) struct BatchAccess {
     slot: Option<Slot>,
     current: Current,
     /// The ballot of the previous batch.
-    pub(crate) last: Ballot,
+    last: Ballot,
     /// The work for which the origins will wait, and that of reading a long value which exceeds it.
-    pub(crate) announced_work: usize,
-    pub(crate) unannounced_work: usize,
+    announced_work: usize,
+    unannounced_work: usize,
     /// True if the first command has written in parts.
-    pub(crate) has_parts: bool,
+    has_parts: bool,
     /// True if no command may follow.
-    pub(crate) is_closed: bool,
+    is_closed: bool,
     /// The version for the writes of the running command.
-    pub(crate) version: Version,
+    version: Version,
     /// The version of the record that it read last, and its token if that record had a value.
-    pub(crate) last_read: (Version, Option<Token>),
-    pub(crate) has_written: bool,
+    last_read: (Version, Option<Token>),
+    has_written: bool,
     /// True if its next read counts as a hit or a miss.
-    pub(super) is_read_counted: bool,
+    is_read_counted: bool,
     /// Its counted reads that found a value, and those that found none.
-    pub(crate) hit_count: u64,
-    pub(crate) miss_count: u64,
+    hit_count: u64,
+    miss_count: u64,
     /// True if it has accessed a key that is not current.
-    pub(crate) has_missed: bool,
-    pub(crate) has_missed_page: bool,
+    has_missed: bool,
+    has_missed_page: bool,
     /// True if it waits until all keys of the slot are current.
-    pub(crate) needs_slot: bool,
+    needs_slot: bool,
     /// True while keys may be read although they are not current, because they are validated later.
-    pub(crate) is_optimistic: bool,
+    is_optimistic: bool,
     /// True if the running command only requests its records, because an earlier one has to wait.
-    pub(crate) is_lookahead: bool,
-    /// Those keys, packed.
-    pub(crate) missing: Vec<u8>,
+    is_lookahead: bool,
+    /// The keys that were accessed and are not current, in wire format.
+    missing: Vec<u8>,
     /// The keys whose records were read and are plain writes (R2).
-    pub(crate) witnesses: KeyList,
+    witnesses: KeyList,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.
-    pub(crate) absent: KeyList,
+    absent: KeyList,
     /// The pages that were found missing or outdated, in any slot of the shard.
     bad_pages: FxHashMap<Token, BadPage>,
 }
@@ -98,6 +98,129 @@ impl BatchAccess {
         self.last_read = (Version::ZERO, None);
         (self.has_written, self.has_missed, self.has_missed_page) = (false, false, false);
         (self.is_read_counted, self.hit_count, self.miss_count) = (false, 0, 0);
+    }
+
+    /// Sets the ballot of the previous batch, and the work for which the origins of the next will wait.
+    pub(crate) const fn follow(&mut self, last: Ballot, announced_work: usize) {
+        self.last = last;
+        self.announced_work = announced_work;
+    }
+
+    pub(crate) const fn last(&self) -> Ballot {
+        self.last
+    }
+
+    /// Returns the version for the writes of the running command.
+    pub(crate) const fn version(&self) -> Version {
+        self.version
+    }
+
+    /// Returns the version of the record that the running command read last.
+    pub(crate) const fn read_version(&self) -> Version {
+        self.last_read.0
+    }
+
+    pub(crate) const fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    pub(crate) const fn has_missed(&self) -> bool {
+        self.has_missed
+    }
+
+    pub(crate) const fn has_missed_page(&self) -> bool {
+        self.has_missed_page
+    }
+
+    pub(crate) const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    pub(crate) const fn is_lookahead(&self) -> bool {
+        self.is_lookahead
+    }
+
+    /// Returns the keys that must be fetched, in wire format.
+    pub(crate) fn missing(&self) -> &[u8] {
+        &self.missing
+    }
+
+    /// Returns the numbers of hits and of misses among the counted reads of the running command.
+    pub(crate) const fn lookup_counts(&self) -> (u64, u64) {
+        (self.hit_count, self.miss_count)
+    }
+
+    /// Makes the running command only request its records, because an earlier one has to wait.
+    pub(crate) const fn begin_lookahead(&mut self) {
+        self.is_lookahead = true;
+    }
+
+    /// Ends the running command, whose writes have been undone unless it `keeps_writes`.
+    pub(crate) const fn end_command(&mut self, keeps_writes: bool) {
+        self.has_written &= keeps_writes;
+        self.has_parts &= keeps_writes;
+        self.is_lookahead = false;
+    }
+
+    /// Lets no further command join the batch.
+    pub(crate) const fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// Sets whether keys may be read although they are not current. The caller validates them later.
+    pub(crate) const fn set_optimistic(&mut self, is_optimistic: bool) {
+        self.is_optimistic = is_optimistic;
+    }
+
+    /// Sets whether the next read counts as a hit or a miss.
+    pub(super) const fn set_read_counted(&mut self, is_counted: bool) {
+        self.is_read_counted = is_counted;
+    }
+
+    /// Records that the result of the running command depends on a record with this version.
+    pub(crate) fn on_read(&mut self, version: Version) {
+        self.last_read.0 = self.last_read.0.max(version);
+    }
+
+    /// Records a write of the running command. Does nothing outside a batch.
+    pub(super) const fn on_write(&mut self) {
+        self.has_written |= self.is_active();
+    }
+
+    /// Records that the running command has written in parts, so that no other may follow.
+    pub(crate) const fn on_parts_written(&mut self) {
+        self.has_written = true;
+        self.has_parts = true;
+        self.close();
+    }
+
+    /// Records that the running command has undone its writes since [`BatchAccess::has_written`]
+    /// returned `had_written`.
+    pub(crate) const fn on_undo(&mut self, had_written: bool) {
+        self.has_written = had_written;
+    }
+
+    /// Records keys that a deletion did not find.
+    pub(crate) fn add_absent(
+        &mut self,
+        keys: impl IntoIterator<Item = <KeyList as IntoIterator>::Item>,
+    ) {
+        self.absent.extend(keys);
+    }
+
+    pub(super) fn take_absent(&mut self) -> KeyList {
+        std::mem::take(&mut self.absent)
+    }
+
+    /// Moves the accesses of a batch that has ended to `effects`, whose buffers it reuses. Returns true
+    /// if a command waits until all keys of the slot are current.
+    pub(crate) fn report<W>(&mut self, effects: &mut Effects<W>) -> bool {
+        effects.has_parts = self.has_parts;
+        effects.unannounced_work = std::mem::take(&mut self.unannounced_work);
+        std::mem::swap(&mut effects.missing, &mut self.missing);
+        std::mem::swap(&mut effects.witnesses, &mut self.witnesses);
+        std::mem::swap(&mut effects.absent, &mut self.absent);
+        std::mem::take(&mut self.needs_slot)
     }
 
     /// Returns the version that the running command wrote, or else the last one that it read.

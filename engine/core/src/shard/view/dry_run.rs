@@ -170,7 +170,7 @@ impl View {
         usage: Usage,
     ) -> Result<Option<Record<'_>>> {
         if self.is_in_batch() {
-            self.batch.is_read_counted = matches!(usage, Usage::Access | Usage::Touch);
+            self.batch.set_read_counted(matches!(usage, Usage::Access | Usage::Touch));
             return self.read_in_batch(key, false);
         }
         let now = self.now();

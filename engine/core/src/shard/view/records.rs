@@ -315,7 +315,7 @@ impl View {
         key.check_writable()?;
         if !self.contains(key)? {
             if self.leader_slot().is_some() && !self.token_key.is_tagged(key.bytes) {
-                self.batch.absent.push((key.token, key.bytes.into()));
+                self.batch.add_absent([(key.token, key.bytes.into())]);
             }
             return Ok(false);
         }
@@ -360,7 +360,7 @@ impl View {
 
     pub(crate) fn latest_version(&self) -> Version {
         if self.is_in_batch() {
-            return self.batch.version;
+            return self.batch.version();
         }
         if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
             return dry_run.version;

@@ -146,7 +146,7 @@ impl View {
             self.read_ahead_keys(keys.filter(|(key, _)| !is_hidden(key)))?;
         }
         self.task_mut().into_iter().for_each(|it| it.reads.clear());
-        let absent = std::mem::take(&mut self.batch.absent);
+        let absent = self.batch.take_absent();
         Ok(Output { result, writes: writes?, absent })
     }
 
@@ -182,7 +182,7 @@ impl View {
     pub(crate) fn suspend_if_waiting(&mut self) {
         if let Source::Store(store) = &mut self.source {
             store.missing.needs_task |=
-                store.must_retry() || (self.batch.is_active() && self.batch.has_missed);
+                store.must_retry() || (self.batch.is_active() && self.batch.has_missed());
         }
     }
 

@@ -474,14 +474,14 @@ impl View {
             return false;
         }
         let is_in_batch = self.is_in_batch();
-        let version = if is_in_batch { self.batch.version } else { self.next_version() };
+        let version = if is_in_batch { self.batch.version() } else { self.next_version() };
         let copied_bytes = self.task().map_or(0, |it| it.reads.link.key_bytes.get());
         let bytes_max = self.request_bytes_max().saturating_sub(copied_bytes);
         let mut writes = self.suspend_write_set();
         let is_edited = writes.edit(key, (len, edits), (version, self.role), bytes_max);
         if let Some(record) = writes.read(key).filter(|_| is_edited) {
             self.changed_keys.on_write(&record.mutation(key.bytes));
-            self.batch.has_written |= is_in_batch;
+            self.batch.on_write();
         }
         self.resume_write_set(writes);
         is_edited

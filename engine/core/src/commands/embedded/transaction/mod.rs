@@ -215,13 +215,13 @@ impl From<Error> for Undone {
 }
 
 fn atomically(view: &mut View, work: impl FnOnce(&mut View) -> Result<Ending>) -> Result<Verdict> {
-    let had_written = view.batch.has_written;
+    let had_written = view.batch.has_written();
     let result = view.transaction(|view| match work(view)? {
         Ending::Commit => Ok(DONE),
         Ending::Undo(verdict) => Err(Undone(Ok(verdict))),
     });
     result.or_else(|Undone(result)| {
-        view.batch.has_written = had_written;
+        view.batch.on_undo(had_written);
         result
     })
 }
