@@ -8,7 +8,7 @@ use gridkv_core::exec::transaction::Watch;
 use gridkv_core::exec::{Command, job};
 use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::resp::reply::encode_error;
+use gridkv_core::resp::{Protocol, Reply};
 use gridkv_core::scan;
 use gridkv_core::shard::Key;
 
@@ -36,7 +36,11 @@ impl Connection {
             "flushall" => self.flush().await,
             name => unreachable!("clients do not send {name}"),
         };
-        result.unwrap_or_else(|failure| vec![encode_error(failure)])
+        result.unwrap_or_else(|failure| {
+            let mut reply = Vec::new();
+            Reply::new(&mut reply, Protocol::Resp2).error(failure);
+            vec![reply]
+        })
     }
 
     async fn watch(&self, keys: &[Vec<u8>]) -> Result<Chunks, Failure> {
