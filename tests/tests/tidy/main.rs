@@ -153,7 +153,14 @@ fn packages_depend_only_downwards() {
         ("gridkv-sim", vec!["gridkv-cluster", "gridkv-core", "gridkv-storage"]),
         (
             "gridkv-tests",
-            vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
+            vec![
+                "gridkv",
+                "gridkv-cluster",
+                "gridkv-core",
+                "gridkv-net",
+                "gridkv-storage",
+                "gridkv-tools",
+            ],
         ),
     ]);
     let mut seen = BTreeSet::new();
@@ -409,6 +416,7 @@ fn is_existing_test(description: &str) -> bool {
     let folder = match target.strip_prefix("gridkv") {
         Some("") => "engine/src".to_owned(),
         Some("-core") => "engine/core/src".to_owned(),
+        Some("-tools") => "engine/tools/src".to_owned(),
         Some("-sim") => "tests/sim/src".to_owned(),
         Some(package) => format!("{}/src", package.trim_start_matches('-')),
         None => format!("tests/tests/{target}"),
