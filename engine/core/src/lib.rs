@@ -47,6 +47,8 @@ pub mod glob;
 #[cfg(feature = "scripts")]
 pub mod lua;
 pub mod machine;
+#[cfg(feature = "commands")]
+pub mod program;
 pub mod pubsub;
 #[cfg(feature = "commands")]
 pub mod rdb;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
 use gridkv_cluster::user_lease::Standing;
 use gridkv_core::commands::scripts::functions::Library;
-use gridkv_core::exec::script::digest;
+use gridkv_core::program::digest;
 
 use super::driver::ServerCore;
 use super::shared::ServerNode;

@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use std::ops::Range;
 
 use gridkv_core::commands::table::all;
-use gridkv_core::exec::script::digest;
 use gridkv_core::exec::{Command, Flag, KeySearch};
+use gridkv_core::program::digest;
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::{monitor_of, monitored_until, wait_for_blocked};
 use gridkv_tests::client::{Client, flatten, integer, items, variadic};

@@ -53,7 +53,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "replies",
             "resp",
             "account",
-            "clock coroutine error glob reply_to root wait",
+            "clock coroutine error glob program reply_to root wait",
         ],
     ),
     ("engine/tools", &["migration", "aof cli"]),

@@ -18,8 +18,6 @@ mod per_key;
 pub mod request;
 pub(crate) mod requests;
 pub mod scope;
-#[cfg(feature = "commands")]
-pub mod script;
 pub mod statistics;
 pub(crate) mod task;
 pub mod transaction;

@@ -7,8 +7,8 @@ use mlua::{LuaString, Table, Value};
 use super::native::error_message;
 use super::{Kind, Result, in_valkey_terms, source, with_lua};
 use crate::account::WorkBudget;
-use crate::exec::script::{FLAG_NAMES, Function};
 use crate::exec::text;
+use crate::program::{FLAG_NAMES, Function};
 use crate::resp::failure::Failure;
 
 /// The CPU time of a library's top-level code when it is loaded, as in Valkey.

@@ -13,8 +13,8 @@ use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar};
 use super::stack::{self, Item, Stack};
 use super::values::{push_reply, push_tagged};
-use crate::exec::script::digest;
 use crate::exec::{REDIS_VERSION, text};
+use crate::program::digest;
 use crate::resp::Protocol;
 use crate::resp::reply::write_double;
 

@@ -9,8 +9,8 @@ use mlua::{Error, Function, Lua, Table};
 
 use super::native::OUT_OF_MEMORY;
 use crate::exec::job::Access;
-use crate::exec::script::{ALLOW_OOM, NO_WRITES};
 use crate::exec::text;
+use crate::program::{ALLOW_OOM, NO_WRITES};
 use crate::resp::failure::Failure;
 use crate::shard::Role;
 

@@ -123,7 +123,7 @@ fn scripts_reply_as_in_valkey() {
 #[test]
 fn error_names_the_script_and_line() {
     let reply = eval(&mut shard(Duration::ZERO), "\n\nredis.call('nope')", 0);
-    let digest = crate::exec::script::digest(b"\n\nredis.call('nope')");
+    let digest = crate::program::digest(b"\n\nredis.call('nope')");
     assert!(reply.ends_with(&format!(" script: {digest}, on @user_script:3.|")), "{reply}");
 }
 

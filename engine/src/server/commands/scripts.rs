@@ -3,7 +3,7 @@
 use gridkv_cluster::catalog::Kind;
 use gridkv_cluster::wire::VERSION_MIN;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_core::exec::script::digest;
+use gridkv_core::program::digest;
 use gridkv_core::resp::failure::Failure;
 
 use super::{Result, SessionCall, TaskCall};

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::exec::script::digest;
+use crate::program::digest;
 use crate::resp::failure::Failure;
 
 /// Maximum total size of the registered scripts, in bytes. The oldest are evicted first.

@@ -24,8 +24,8 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 use super::run_atomically;
 use crate::account::WorkBudget;
 use crate::exec::scope::TxnScope;
-use crate::exec::script::{Function, NO_WRITES, Program};
 use crate::exec::{Command, Flag, integer, text};
+use crate::program::{Function, NO_WRITES, Program};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 

@@ -18,9 +18,9 @@ pub mod functions;
 use self::commands::run;
 use crate::exec::integer;
 use crate::exec::scope::TxnScope;
-use crate::exec::script::Program;
 #[cfg(feature = "scripts")]
 use crate::lua::registered_functions;
+use crate::program::Program;
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 
@@ -70,6 +70,6 @@ fn run(
 fn registered_functions(
     _: &crate::account::WorkBudget,
     _: &[u8],
-) -> Result<Vec<crate::exec::script::Function>> {
+) -> Result<Vec<crate::program::Function>> {
     Err(Failure::text(NO_SCRIPTS))
 }
