@@ -15,11 +15,13 @@
 //!
 //! Each module imports only from those below it.
 //!
+//! - `session`: one client connection: bytes in, replies out
 //! - [`machine`]: the core, its queues, and forwarding to other cores
 //! - [`replication`]: drives the protocols of `gridkv-cluster`
 //! - [`transaction`]: locks, and commits over several shards
-//! - [`commands`]: the command table and its handlers, scripts, permissions, Redis file formats, and
-//!   the operations of the embedded API
+//! - [`commands`]: the command table and its handlers, and the operations of the embedded API
+//! - `lua`: the script runtime; `acl`: users and access rules;
+//!   `rdb`: the codec of `DUMP` and of Redis dump files
 //! - [`exec`]: the request loop, and suspension
 //! - [`types`]: hashes, lists, sets, sorted sets and streams; [`scan`]: incremental key scans
 //! - [`shard`]: the stores, and the view that a request has of them
@@ -34,18 +36,28 @@
 )]
 
 pub mod account;
+#[cfg(feature = "commands")]
+pub mod acl;
 pub mod clock;
 pub mod commands;
 #[expect(unsafe_code, reason = "lets any function pause the running coroutine")]
 mod coroutine;
 pub mod error;
 pub mod glob;
+#[cfg(feature = "scripts")]
+pub mod lua;
 pub mod machine;
+#[cfg(feature = "commands")]
+pub mod program;
 pub mod pubsub;
+#[cfg(feature = "commands")]
+pub mod rdb;
 pub mod replies;
 pub mod reply_to;
 pub mod resp;
 pub mod scan;
+#[cfg(feature = "commands")]
+pub mod session;
 pub mod shard;
 
 pub mod exec;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
 use gridkv_cluster::user_lease::Standing;
-use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::commands::scripts::functions::Library;
+use gridkv_core::program::digest;
 
 use super::driver::ServerCore;
 use super::shared::ServerNode;
@@ -115,8 +115,9 @@ impl ServerCore {
             Standing::Isolated => state.shared.users.set_outdated(),
             Standing::Waiting => {}
         }
-        let was_waiting = std::mem::replace(&mut state.awaits_users, standing == Standing::Waiting);
-        if was_waiting && !state.awaits_users {
+        let was_waiting =
+            std::mem::replace(&mut state.context.awaits_users, standing == Standing::Waiting);
+        if was_waiting && !state.context.awaits_users {
             server.resume_blocked(state);
             server.wake_stalled(state);
         }

@@ -9,7 +9,7 @@ use super::{code_lines, none, sources, without_tests};
 
 /// The layers of each package, from top to bottom. A module may import from later layers, but not
 /// from its own.
-const LAYERS: [(&str, &[&str]); 5] = [
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "cluster",
         &[
@@ -40,10 +40,12 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "engine/core",
         &[
+            "session",
             "machine",
             "replication",
             "transaction",
             "commands",
+            "acl lua rdb",
             "exec",
             "scan types",
             "shard",
@@ -51,9 +53,10 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "replies",
             "resp",
             "account",
-            "clock coroutine error glob reply_to root wait",
+            "clock coroutine error glob program reply_to root wait",
         ],
     ),
+    ("engine/tools", &["migration", "aof cli"]),
     (
         "engine",
         &[
@@ -61,7 +64,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "server standalone",
             "peers",
             "api",
-            "backup migration",
+            "backup",
             "runtime",
             "telemetry",
             "config",

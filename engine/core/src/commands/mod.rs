@@ -1,9 +1,5 @@
-//! The commands: their handlers and their [`table`], permissions, scripts and Redis file formats.
+//! The commands: their handlers and their [`table`].
 
-#[cfg(feature = "commands")]
-pub mod acl;
-#[cfg(feature = "commands")]
-pub mod aof;
 #[cfg(feature = "commands")]
 pub mod bits;
 #[cfg(feature = "commands")]
@@ -29,8 +25,6 @@ pub mod listing;
 pub mod monitor;
 #[cfg(feature = "commands")]
 pub(crate) mod multi_key;
-#[cfg(feature = "commands")]
-pub mod rdb;
 pub mod scan;
 #[cfg(feature = "commands")]
 pub mod scripts;

@@ -30,7 +30,7 @@ pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>);
 
     /// Returns true if this request may read any key, as the patterns of `SORT` do.
-    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool;
+    fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool;
 }
 
 /// The keys that a request may use although they are not among its arguments.
@@ -163,8 +163,8 @@ impl<'s> TxnScope<'s> {
         self.size_error(replies.len().max(self.published.len()))
     }
 
-    pub(crate) fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
-        self.permissions.is_none_or(|it| it.may_read_all_keys(args))
+    pub(crate) fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|it| it.may_read_all_keys(command, args))
     }
 
     pub(crate) fn now(&self) -> gridkv_cluster::WallTime {
@@ -277,6 +277,22 @@ pub(crate) fn commit_or_abort(
         aborted => Err(aborted),
     });
     result.or_else(|aborted| aborted)
+}
+
+/// Runs a request directly on `view`, without locks or a write set, and appends its RESP2 reply to
+/// `out`. It may use only the keys among `args`, which include the command name.
+///
+/// # Errors
+///
+/// Fails if the request would have to wait. An error of the command itself is a reply.
+pub fn run_alone(
+    command: &'static Command,
+    args: &[&[u8]],
+    view: &mut View,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    run_request(command, args, &mut TxnScope::new(view, Reach::None), Protocol::Resp2, out)
+        .map(drop)
 }
 
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.

@@ -14,7 +14,7 @@ use std::io::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::acl::User;
+use gridkv_core::acl::User;
 use gridkv_core::commands::databases::{parse_database, unqualify};
 use gridkv_core::commands::monitor::describe;
 use gridkv_core::commands::table::lookup;
@@ -150,7 +150,7 @@ impl Server {
     /// Passes this core's inbox to its monitors.
     #[inline]
     pub(crate) fn notify_monitors(&mut self, state: &mut ServerState) {
-        if !state.feed.monitors.is_empty() && !state.awaits_users {
+        if !state.feed.monitors.is_empty() && !state.context.awaits_users {
             self.drain_inbox(state);
         }
     }
