@@ -68,7 +68,7 @@ def install_upstream_tests():
 
 def install_valkey_tests():
     if "VALKEY" not in os.environ:
-        install("valkey", "git clone --quiet --depth 1 --branch 9.1.0 https://github.com/valkey-io/valkey .")
+        install("valkey", "git clone --quiet --depth 1 --branch 9.1.2 https://github.com/valkey-io/valkey .")
         os.environ["VALKEY"] = str(BUILD / "valkey")
 
 
