@@ -4,6 +4,7 @@ programs/smoke.* use one node. The others use a cluster, and must see no error w
 """
 
 import argparse
+import os
 import subprocess
 import sys
 import time
@@ -28,7 +29,8 @@ def has_three_masters(nodes):
 def start_on_cluster(cluster, name):
     nodes = cluster.start(request_timeout="3s")
     until(lambda: has_three_masters(nodes), "one slot map with three masters")
-    program = cluster.program(name, SOURCES / name, nodes[0].host, nodes[0].port, stdin=subprocess.PIPE)
+    settings = dict(stdin=subprocess.PIPE, env=os.environ | dict(WRITER=nodes[1].endpoint))
+    program = cluster.program(name, SOURCES / name, nodes[0].host, nodes[0].port, **settings)
     until(lambda: program.expect_running() or "ready" in program.output().splitlines(), f"{name} to be ready")
     cluster.kill(nodes[2:])
     program.expect_running()

@@ -50,7 +50,8 @@ def install(name, recipe, *files):
 
 
 def install_python():
-    pip = "bin/python -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r requirements.txt"
+    pip = "bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --require-hashes"
+    pip += " -r requirements.txt"
     install("python", f"'{sys.executable}' -m venv .; {pip} # {sys.version.split()[0]}", "requirements.txt")
 
 

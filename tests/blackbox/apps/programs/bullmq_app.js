@@ -2,15 +2,22 @@
 const assert = require('node:assert/strict');
 const { Queue, Worker, QueueEvents, FlowProducer } = require('bullmq');
 
-const { REDIS_URL, JOBS, TAG } = process.env;
+const { REDIS_URL, WORKER_URLS, JOBS, TAG } = process.env;
 const options = { connection: { url: REDIS_URL }, prefix: TAG || 'bull' };
 const strict = emitter => emitter.on('error', error => { console.error(error); process.exit(1); });
 const queue = strict(new Queue('jobs', options));
 const events = strict(new QueueEvents('jobs', { ...options, lastEventId: '0' }));
 const numbers = [...Array(Number(JOBS)).keys()];
 const ran = [];
+const workerUrls = WORKER_URLS.split(' ');
+// No job finishes until each worker has one, so that the first worker to start cannot run them all.
+const busy = new Set();
+let release;
+const allBusy = new Promise(resolve => (release = resolve));
 const processors = {
-  number({ data, attemptsMade }) {
+  async number({ data, attemptsMade }, url) {
+    if (busy.add(url).size === workerUrls.length) release();
+    await allBusy;
     if (data.i % 10 === 1 && attemptsMade === 0) throw new Error('first attempt');
     ran.push(data.i);
     return data.i;
@@ -28,8 +35,9 @@ const processors = {
   for (const i of numbers) {
     jobs.push(await queue.add('number', { i }, { delay: i % 10 ? 0 : 1000, priority: i % 3, attempts: 2, backoff: 200 }));
   }
-  const workers = [['jobs'], ['parts', { max: 2, duration: 200 }]].map(([name, limiter]) =>
-    strict(new Worker(name, async job => processors[job.name](job), { ...options, limiter })));
+  const start = (name, limiter) => workerUrls.map(url => strict(
+    new Worker(name, async job => processors[job.name](job, url), { ...options, connection: { url }, limiter })));
+  const workers = [...start('jobs'), ...start('parts', { max: 2, duration: 200 })];
   for (const i of numbers) assert.equal(await jobs[i].waitUntilFinished(events), i);
   assert.deepEqual(ran.sort((a, b) => a - b), numbers);
 

@@ -17,6 +17,6 @@ def total(numbers):
 
 if __name__ == "__main__":
     results = [job.apply_async((i,), countdown=1 if job_log.delayed(i) else None) for i in range(job_log.JOBS)]
-    job_log.run_worker("celery", "-A", "celery_app", "worker", "-c", "1")
+    job_log.run_workers("celery", "-A", "celery_app", "worker", "-c", "1")
     assert [result.get() for result in results] == list(range(job_log.JOBS))
     assert chord([total.s([1, 2]), total.s([3])])(total.s()).get() == 6

@@ -16,4 +16,4 @@ def job(i):
 if __name__ == "__main__":
     for i in range(job_log.JOBS):
         job.send_with_options(args=(i,), delay=1000 if job_log.delayed(i) else None)
-    job_log.run_worker("dramatiq", "dramatiq_app", "-p", "1", "-t", "4")
+    job_log.run_workers("dramatiq", "dramatiq_app", "-p", "1", "-t", "4")

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 URL, JOBS, TAG = os.environ["REDIS_URL"], int(os.environ["JOBS"]), os.environ["TAG"]
+WORKER_URLS = os.environ["WORKER_URLS"].split()
 RAN = Path("ran")
 
 
@@ -16,6 +17,10 @@ def delayed(i):
 
 def work(i):
     """The body of job `i`. Every tenth job fails on its first attempt."""
+    # No job finishes until each worker has one, so that the first worker to start cannot run them all.
+    Path(f"worker-{os.environ['WORKER']}").touch()
+    while len(list(Path().glob("worker-*"))) < len(WORKER_URLS):
+        time.sleep(0.02)
     if i % 10 == 1 and not (marker := Path(f"failed-{i}")).exists():
         marker.touch()
         raise RuntimeError("first attempt")
@@ -24,11 +29,17 @@ def work(i):
     return i
 
 
-def run_worker(*arguments):
-    """Starts `python -m ARGUMENTS`, and checks that it runs every job once. The suite stops the worker."""
+def run_workers(*arguments):
+    """Starts `python -m ARGUMENTS` for each worker, and checks that every job runs once. The suite stops them."""
     RAN.touch()
-    worker = subprocess.Popen([sys.executable, "-m", *arguments])
-    while len(ran := RAN.read_text().split()) < JOBS:
-        assert worker.poll() is None, "the worker has exited"
+    settings = [dict(WORKER=str(i), REDIS_URL=url, RQ_REDIS_URL=url) for i, url in enumerate(WORKER_URLS)]
+    workers = [subprocess.Popen([sys.executable, "-m", *arguments], env=os.environ | own) for own in settings]
+    while len(RAN.read_text().split()) < JOBS:
+        assert all(worker.poll() is None for worker in workers), "a worker has exited"
         time.sleep(0.1)
+    expect_each_job_once()
+
+
+def expect_each_job_once():
+    ran = RAN.read_text().split()
     assert sorted(map(int, ran)) == list(range(JOBS)), ran

@@ -14,4 +14,4 @@ for i in range(job_log.JOBS):
         job = queue.enqueue_in(timedelta(seconds=1), job_log.work, i)
     else:
         job = queue.enqueue(job_log.work, i, retry=Retry(max=1), depends_on=job if i % 10 == 5 else None)
-job_log.run_worker("rq.cli", "worker", "--url", job_log.URL, "--with-scheduler")
+job_log.run_workers("rq.cli", "worker", "--with-scheduler")
