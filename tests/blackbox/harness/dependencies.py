@@ -50,7 +50,8 @@ def install(name, recipe, *files):
 
 
 def install_python():
-    pip = "bin/python -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r requirements.txt"
+    pip = "bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --require-hashes"
+    pip += " -r requirements.txt"
     install("python", f"'{sys.executable}' -m venv .; {pip} # {sys.version.split()[0]}", "requirements.txt")
 
 
@@ -68,7 +69,7 @@ def install_upstream_tests():
 
 def install_valkey_tests():
     if "VALKEY" not in os.environ:
-        install("valkey", "git clone --quiet --depth 1 --branch 9.1.0 https://github.com/valkey-io/valkey .")
+        install("valkey", "git clone --quiet --depth 1 --branch 9.1.2 https://github.com/valkey-io/valkey .")
         os.environ["VALKEY"] = str(BUILD / "valkey")
 
 
