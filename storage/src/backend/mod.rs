@@ -24,6 +24,7 @@ mod key_range;
 mod lookup;
 mod observer;
 mod options;
+pub mod parts;
 mod record;
 mod recovery_point;
 mod reservation;
@@ -674,29 +675,3 @@ pub trait Keyspace {
 pub trait Storage: Records + Log + Replicable + Keyspace {}
 
 impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
-
-/// Prelude for calling or delegating the sub-traits of a store: the traits, the types in their
-/// signatures, and the `ambassador` macros.
-pub mod parts {
-    pub use std::io;
-    pub use std::ops::RangeInclusive;
-    pub use std::rc::Rc;
-    pub use std::sync::Arc;
-    pub use std::time::Duration;
-
-    pub use bytes::Bytes;
-    pub use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
-    pub use gridkv_cluster::{
-        Instant, Mutation, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
-    };
-
-    pub use super::shared::{ReadGate, SharedTable};
-    pub use super::{
-        Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
-        LogPosition, LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable,
-        Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace,
-        ambassador_impl_Log, ambassador_impl_Records, ambassador_impl_Replicable,
-    };
-    // Keeps the trait methods in scope even if the importer shadows the trait names.
-    pub use super::{Keyspace as _, Log as _, Records as _, Replicable as _};
-}
