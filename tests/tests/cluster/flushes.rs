@@ -21,7 +21,7 @@ fn member_that_missed_flushes_serves_no_old_key() {
     flush_and_rewrite(&mut cluster.members[1].connect(), 0);
     cluster.members[2].start();
     cluster.wait_until_ready();
-    cluster.kill_and_detect(&[0]);
+    cluster.kill_and_detect(&[1]);
     assert_flushed(&mut cluster.members[2].connect(), &[0, 1]);
 }
 
@@ -53,10 +53,10 @@ fn flushdb_is_atomic_with_writes_of_its_slot() {
 #[ignore = "slow"]
 fn flushdb_works_during_a_rolling_upgrade() {
     let mut cluster = Cluster::new(3, &Spec::memory());
-    cluster.members[1].set("--protocol", &(VERSION_FLUSHDB - 1).to_string());
+    cluster.members[0].set("--protocol", &(VERSION_FLUSHDB - 1).to_string());
     cluster.start_all();
     cluster.wait_until_ready();
-    let mut client = cluster.members[0].connect();
+    let mut client = cluster.members[1].connect();
     fill_databases(&mut client);
     flush_and_rewrite(&mut client, 1);
     assert_flushed(&mut client, &[1]);
