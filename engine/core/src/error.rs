@@ -5,7 +5,9 @@ use gridkv_cluster::topology::Refusal;
 use gridkv_cluster::wire::message::Reason;
 use gridkv_storage::ReadError;
 
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+use crate::wait::Halt;
+
+pub(crate) type Result<T, E = Halt> = std::result::Result<T, E>;
 
 /// An operation on the store failed. [`Error::outcome`] reports whether the store may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -308,18 +310,18 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
 ///
 /// # Errors
 ///
-/// The first error of `work`. [`Error::Busy`] is returned only if there is no other error.
+/// The first error of `work`. [`Halt::Wait`] is returned only if there is none.
 pub fn try_map_all<I, T>(
     items: impl IntoIterator<Item = I>,
-    mut work: impl FnMut(I) -> Result<T, Error>,
-) -> Result<Vec<T>, Error> {
-    let (mut results, mut must_wait) = (Vec::new(), false);
+    mut work: impl FnMut(I) -> Result<T>,
+) -> Result<Vec<T>> {
+    let (mut results, mut awaited) = (Vec::new(), None);
     for item in items {
         match work(item) {
             Ok(result) => results.push(result),
-            Err(Error::Busy) => must_wait = true,
+            Err(Halt::Wait(wait)) => awaited = Some(wait),
             Err(error) => return Err(error),
         }
     }
-    if must_wait { Err(Error::Busy) } else { Ok(results) }
+    awaited.map_or(Ok(results), |wait| Err(wait.into()))
 }

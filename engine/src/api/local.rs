@@ -16,7 +16,7 @@ use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shards, Store, Versioned, View};
-use gridkv_core::wait::{Completed, DurablePoint};
+use gridkv_core::wait::{Completed, DurablePoint, Halt};
 
 use crate::api::handle::Handle;
 use crate::api::operations::shard::Shard;
@@ -139,7 +139,8 @@ impl Local {
             return Err(Error::Busy);
         }
         let done = self.attempt(token, |view| {
-            keys.try_for_each(|key| view.check_in_memory(key.as_ref()))?;
+            keys.try_for_each(|key| view.check_in_memory(key.as_ref()))
+                .map_err(Halt::into_error)?;
             Ok(view.with_early_reply(|it| it.with_blocking_reads(|it| work(Shard::of(it)))))
         })?;
         done.expect("a call with blocking reads never has to wait").result
@@ -288,7 +289,7 @@ impl Local {
         &self,
         access: Access,
         key: &[u8],
-        mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Error> + Send + 'static,
+        mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
         match self.try_locally(access, key, |shard| work(shard, key)).await {
             Some(result) => result,
@@ -303,7 +304,7 @@ impl Local {
         &self,
         access: Access,
         key: &[u8],
-        work: impl FnOnce(&mut View) -> Result<T, Error>,
+        work: impl FnOnce(&mut View) -> Result<T, Halt>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
         if !self.owns_token(token)
@@ -313,9 +314,9 @@ impl Local {
             return None;
         }
         match self.attempt(token, work).transpose()? {
-            Ok(Completed { result, hold: None }) => Some(result),
+            Ok(Completed { result, hold: None }) => Some(result.map_err(Halt::into_final_error)),
             Ok(Completed { result, hold: Some(hold) }) => {
-                Some(self.wait_durable(hold).await.and(result))
+                Some(self.wait_durable(hold).await.and(result.map_err(Halt::into_final_error)))
             }
             Err(error) => Some(Err(error)),
         }

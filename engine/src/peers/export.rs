@@ -17,6 +17,7 @@ use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::scan::replicated::ReplicatedStep;
 use gridkv_core::shard::{Key, Shards, View};
+use gridkv_core::wait::Halt;
 
 use super::calls::REPLY_BYTES_MAX;
 use super::scan::run_step_with;
@@ -119,7 +120,7 @@ const fn unread(token: Token, key: Vec<u8>) -> ExportedKey {
 }
 
 /// Returns the version and the entry of a small key. The caller adds the key itself.
-fn read_small(view: &mut View, key: Key<'_>) -> Result<ExportedKey, Error> {
+fn read_small(view: &mut View, key: Key<'_>) -> Result<ExportedKey, Halt> {
     let mut found = unread(key.token, Vec::new());
     let Some(record) = view.peek(key)? else { return Ok(found) };
     if key.bytes.len() + record.value.len() > RECORD_BYTES_MAX
@@ -130,7 +131,7 @@ fn read_small(view: &mut View, key: Key<'_>) -> Result<ExportedKey, Error> {
     found.version = (record.version.timestamp.0, record.version.node.0);
     match read_value(view, key) {
         Ok(Some((value, at))) => found.entry = encode_entry(key.bytes, &value, at, view.now()),
-        Err(Failure::Store(Error::Busy)) => return Err(Error::Busy),
+        Err(Failure::Wait(wait)) => return Err(wait.into()),
         // The separate read reports any other error.
         _ => {}
     }

@@ -11,6 +11,7 @@ use gridkv_cluster::state::ClusterState;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Access, JobResult, once, retryable};
 use gridkv_core::shard::Shards;
+use gridkv_core::wait::Halt;
 
 use crate::runtime::mailbox::{CallTarget, Message};
 use crate::runtime::node::{CONTROL_CORE, Node};
@@ -50,11 +51,11 @@ impl Caller {
     }
 
     /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
-    /// failing with [`Error::Busy`], `work` must either change nothing or remember its progress.
+    /// returning [`Halt::Wait`], `work` must either change nothing or remember its progress.
     pub(crate) async fn run_retryable<T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+        work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
         self.wait_for(self.post_retryable(core, work).await?).await?
     }
@@ -63,7 +64,7 @@ impl Caller {
     pub(crate) async fn post_retryable<T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+        work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
     ) -> Result<JobResult<T>, Error> {
         let (job, receiver) = retryable(work);
         self.post(core, Message::Job(job)).await?;

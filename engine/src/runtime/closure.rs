@@ -9,6 +9,7 @@ use std::sync::Arc;
 use gridkv_core::IS_IN_CLOSURE;
 use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
+use gridkv_core::wait::Halt;
 use gridkv_storage::RemovalCause;
 
 /// The application's listener for expired and evicted keys.
@@ -86,13 +87,13 @@ pub(crate) fn run<T>(
 /// is unchanged.
 pub(crate) fn update<T>(
     change: impl Fn(Current<'_>) -> (Update, T),
-) -> impl FnMut(&mut View, &[u8]) -> Result<Guarded<T>, Error> {
+) -> impl FnMut(&mut View, &[u8]) -> Result<Guarded<T>, Halt> {
     let mut change = Guarded::new(change);
     move |shard, key| {
         shard.update_with(key, |current| {
             match catch_panic(Outcome::NotApplied, || change.get_mut()(current)) {
                 Ok((update, result)) => (update, Ok(Guarded::new(result))),
-                Err(error) => (Update::Keep, Err(error)),
+                Err(error) => (Update::Keep, Err(error.into())),
             }
         })?
     }

@@ -6,6 +6,7 @@ use crate::exec::scope::TxnScope;
 use crate::exec::{integer, is_keyword};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
+use crate::wait::Halt;
 
 /// The number of cells between two pauses. Each takes about a unit of the work budget.
 const STEP_CELL_COUNT: usize = 16 << 10;
@@ -59,7 +60,7 @@ fn read_value(scope: &mut TxnScope<'_>, name: &[u8]) -> Result<Vec<u8>> {
     let key = scope.key(name);
     match scope.view.read(key) {
         Ok(record) => Ok(record.map(|it| it.value.to_vec()).unwrap_or_default()),
-        Err(Error::WrongType) => {
+        Err(Halt::Error(Error::WrongType)) => {
             Err(Failure::text("ERR The specified keys must contain string values"))
         }
         Err(error) => Err(error.into()),

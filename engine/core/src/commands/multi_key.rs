@@ -14,6 +14,7 @@ use crate::shard::{Key, Versioned};
 use crate::types::btree::open::assign_id;
 use crate::types::btree::pager::PageSource;
 use crate::types::write_as;
+use crate::wait::Halt;
 
 /// The number of pages that a long copy requests together.
 const READ_AHEAD_COUNT: u32 = 128;
@@ -143,7 +144,7 @@ fn move_key(
                 value[1..=Paging::BYTES].copy_from_slice(&paging.encode());
             }
             write_as(scope.view, to, value_type, &value, expires_at)?;
-            Ok::<_, Error>(options.removes_source && scope.view.remove(from)?)
+            Ok::<_, Halt>(options.removes_source && scope.view.remove(from)?)
         })?;
     }
     Ok(MoveOutcome::Done)
@@ -156,10 +157,10 @@ fn move_pages(
     [from, to]: [Key<'_>; 2],
     options: MoveOptions,
     paging: &mut Paging,
-) -> std::result::Result<(), Error> {
+) -> std::result::Result<(), Halt> {
     let Paging { id, page_count, bytes, .. } = *paging;
     if Token(id.token).slot() != from.token.slot() {
-        return Err(Error::Corrupt);
+        return Err(Error::Corrupt.into());
     }
     let mut copies = Vec::new();
     if !options.removes_source || from.token.slot() != to.token.slot() {

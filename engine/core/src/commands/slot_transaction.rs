@@ -16,7 +16,6 @@ use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 use super::table::RULE_NAMES;
 use super::table::lookup;
 use crate::acl::User;
-use crate::error::Error;
 use crate::exec::job::Access;
 use crate::exec::requests::{Grouping, Request, run_requests};
 use crate::exec::scope::{Ending, PermissionCheck, Reach, TxnScope};
@@ -27,6 +26,7 @@ use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{RequestId, View};
+use crate::wait::{Halt, Wait};
 
 /// Precedes a watched key and its state.
 const WATCH: &[u8] = b"watch";
@@ -158,7 +158,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     let requests = parse_requests(args)?;
     call.view.read_ahead_keys(declared_keys(&watches, &requests))?;
     if call.view.batch.is_lookahead() {
-        return Err(Error::Busy.into());
+        return Err(Wait::Replicas.into());
     }
     let grouping = if *kind == b"multi" { Grouping::Multi(&watches) } else { Grouping::Merged };
     let (protocol, out) = (call.reply.protocol(), call.reply.buffer());
@@ -172,9 +172,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         messages = scope.published;
         view.suspend_if_waiting();
         match (result.map(|outcome| outcome.ending), grouping) {
-            (Err(error), Grouping::Multi(_)) if error != Error::Busy => {
-                Err(Failure::from(error).for_exec())
-            }
+            (Err(Halt::Error(error)), Grouping::Multi(_)) => Err(Failure::from(error).for_exec()),
             (Err(error), _) => Err(error.into()),
             (Ok(Ending::Failed), _) => Err(decode_failure(&out[start..])),
             (Ok(Ending::Completed), _) => Ok(()),

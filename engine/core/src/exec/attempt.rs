@@ -1,7 +1,7 @@
 //! Executes a request that is first in the queue of its key or slot: inline, or else as a
 //! [task](super::task) on the records of its own shard.
 //!
-//! To its caller, a suspended request appears to wait for the disk: it fails with [`Error::Busy`],
+//! To its caller, a suspended request appears to wait for the disk: it returns [`Halt::Wait`],
 //! and each retry runs one step. It therefore keeps its place in the queue.
 //!
 //! The task takes no locks. Its reads are validated before its writes are applied (Kung and
@@ -36,6 +36,7 @@ use crate::shard::view::stepped_batch::SteppedBatch;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
 use crate::shard::view::task_reads::{Exchange, LOADING_BYTES_MAX, Read, Usage};
 use crate::shard::{Key, Role, Shards, View};
+use crate::wait::{Halt, Wait};
 
 /// A step validates at least this many reads, however short the time slice is.
 const VALIDATED_COUNT_MIN: usize = 4;
@@ -277,7 +278,7 @@ impl Suspended {
         let is_strict = self.has_restarted;
         (execution.output.is_none() || view.is_in_batch())
             && match execution.at_its_time(view, |it, view| it.prepare(view, is_strict)) {
-                Err(Error::Busy) => true,
+                Err(Halt::Wait(_)) => true,
                 Err(error) => {
                     (execution.output, execution.division) = (Some(Err(error)), None);
                     false
@@ -377,7 +378,7 @@ impl Execution {
     }
 
     /// Runs a step. Returns true if the result can be committed, and false if the task must start
-    /// over. Fails with [`Error::Busy`] until then.
+    /// over. Returns [`Halt::Wait`] until then.
     fn advance(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
         Ok(self.prepare(view, is_strict)?
             && self.is_unchanged(view)?
@@ -464,7 +465,7 @@ impl Execution {
             let found = if is_local {
                 read.copy(view, &mut self.grant, OnShortage::Wait, &mut loading_bytes)
             } else {
-                Some(Err(Error::WrongShard))
+                Some(Err(Error::WrongShard.into()))
             };
             let Some(found) = found else {
                 view.store().discard_waits();
@@ -472,7 +473,7 @@ impl Execution {
                 waiting.push(read);
                 break;
             };
-            if matches!(found, Err(Error::Busy)) {
+            if matches!(found, Err(Halt::Wait(_))) {
                 waiting.push(read);
             } else {
                 if let Ok(record) = &found
@@ -496,7 +497,7 @@ impl Execution {
             (false, true) => Err(view.store().pause()),
             // The pause releases the records that have been copied.
             (_, false) if wanted.len() + waiting.len() < wanted_count => Err(view.store().pause()),
-            (_, false) => Err(Error::Busy),
+            (_, false) => Err(Wait::Disk.into()),
         };
         wanted.append(&mut waiting);
         self.task.exchange().wanted = wanted;
@@ -505,8 +506,10 @@ impl Execution {
 
     /// Serves the requests other than reads, and then returns the reads.
     fn serve_query(view: &mut View, exchange: &mut Exchange) -> Result<Vec<Read>> {
-        if exchange.bad_page.is_some_and(|page| view.refetch(view.key(&page)) == Error::Busy) {
-            return Err(Error::Busy);
+        if let Some(page) = exchange.bad_page
+            && let Halt::Wait(wait) = view.refetch(view.key(&page))
+        {
+            return Err(wait.into());
         }
         if let Some(query) = &mut exchange.query {
             if query.frozen_through.is_some() {
@@ -526,7 +529,7 @@ impl Execution {
         view.batch.request_all(keys, &mut self.fetch_start)
     }
 
-    /// Validates the next reads that only a batch can invalidate. Fails with [`Error::Busy`] until
+    /// Validates the next reads that only a batch can invalidate. Returns [`Halt::Wait`] until
     /// all have been examined.
     fn validate_settled(&mut self, view: &mut View) -> Result<()> {
         if self.validation.last != Some(view.batch.last()) {

@@ -25,12 +25,12 @@ use super::effects::Effects;
 use super::job::Access;
 use super::key_use::AccessSpec;
 use super::scope::TxnScope;
-use crate::error::Error;
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Key, Role, View};
+use crate::wait::Halt;
 
 /// The Redis version that the server reports to clients and scripts. redis-py disables its
 /// client-side cache for earlier versions.
@@ -107,7 +107,7 @@ pub enum Run {
 #[derive(Clone, Copy)]
 pub enum KeyOp {
     /// The reply is the number of keys for which this returns true.
-    Count(fn(&mut View, Key<'_>) -> Result<bool, Error>),
+    Count(fn(&mut View, Key<'_>) -> Result<bool, Halt>),
     /// The reply is an array of the values.
     Get,
     /// Keys and values alternate; the reply is `OK`.
@@ -539,7 +539,7 @@ pub fn option_positions(args: &[&[u8]], start: usize, name: &str) -> impl Iterat
 #[cold]
 pub(super) fn fail_part(failure: &Failure, out: &mut Vec<u8>, start_len: usize) -> PartOutcome {
     out.truncate(start_len);
-    if *failure == Failure::Store(Error::Busy) {
+    if matches!(failure, Failure::Wait(_)) {
         return PartOutcome::Wait;
     }
     out.extend_from_slice(failure.to_string().as_bytes());

@@ -15,6 +15,7 @@ use crate::reply_to::PartOutcome;
 use crate::resp::Value;
 use crate::shard::view::task_reads::Read;
 use crate::shard::{Shards, View};
+use crate::wait::Halt;
 
 /// How a job accesses keys. This determines whether it goes through replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,9 +230,9 @@ struct KeyJob<T, F, C> {
     /// `None` while it is lent.
     work: Option<F>,
     /// Returns the work and its result from a task.
-    lent: Option<oneshot::Receiver<(F, Result<T, Error>)>>,
+    lent: Option<oneshot::Receiver<(F, Result<T, Halt>)>>,
     hooks: ReplicationHooks<T>,
-    result: Option<Result<T, Error>>,
+    result: Option<Result<T, Halt>>,
     sender: C,
 }
 
@@ -251,7 +252,7 @@ impl<T, F, C> KeyJob<T, F, C> {
 impl<T, F, C> Job for KeyJob<T, F, C>
 where
     T: Send + 'static,
-    F: FnMut(&mut View) -> Result<T, Error> + Send + 'static,
+    F: FnMut(&mut View) -> Result<T, Halt> + Send + 'static,
     C: Completion<T>,
 {
     fn access(&self) -> Access {
@@ -332,14 +333,19 @@ where
         let Self { result, sender, work, .. } = *self;
         // The caller may rely on the release of what the closure holds.
         drop(work);
-        sender.complete(outcome.and_then(|()| result.expect("the job has run")));
+        sender.complete(outcome.and_then(|()| final_result(result)));
     }
 }
 
-/// Creates a job that is retried after waiting. Before it fails with [`Error::Busy`], it must
+/// Returns the result of a job's last run.
+fn final_result<T>(result: Option<Result<T, Halt>>) -> Result<T, Error> {
+    result.expect("the job has run").map_err(Halt::into_final_error)
+}
+
+/// Creates a job that is retried after waiting. Before it returns [`Halt::Wait`], it must
 /// either change nothing or keep track of its changes.
 pub fn retryable<T: Send + 'static>(
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     keyless(JobKind::Retryable, Access::Local, work)
 }
@@ -348,7 +354,7 @@ pub fn retryable<T: Send + 'static>(
 pub fn retryable_with_key<T: Send + 'static>(
     header: JobHeader,
     token: Token,
-    work: impl FnMut(&mut View) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut View) -> Result<T, Halt> + Send + 'static,
     hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
@@ -359,7 +365,7 @@ pub fn retryable_with_key<T: Send + 'static>(
 pub fn with_completion<T: Send + 'static>(
     header: JobHeader,
     token: Token,
-    work: impl FnMut(&mut View) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut View) -> Result<T, Halt> + Send + 'static,
     hooks: ReplicationHooks<T>,
     sender: impl Completion<T> + 'static,
 ) -> Box<dyn Job> {
@@ -369,7 +375,7 @@ pub fn with_completion<T: Send + 'static>(
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
 /// waiting.
 pub fn scan_step<T: Send + 'static>(
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     keyless(JobKind::ScanStep, Access::Local, work)
 }
@@ -403,7 +409,7 @@ pub fn once<T: Send + 'static>(
 fn keyless<T: Send + 'static>(
     kind: JobKind,
     access: Access,
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
     (Box::new(CoreJob { kind, access, work, result: None, sender }), receiver)
@@ -414,11 +420,11 @@ struct CoreJob<T, F> {
     kind: JobKind,
     access: Access,
     work: F,
-    result: Option<Result<T, Error>>,
+    result: Option<Result<T, Halt>>,
     sender: oneshot::Sender<Result<T, Error>>,
 }
 
-impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for CoreJob<T, F> {
+impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Halt> + Send> Job for CoreJob<T, F> {
     fn access(&self) -> Access {
         self.access
     }
@@ -450,6 +456,6 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for CoreJob<
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let Self { work, result, sender, .. } = *self;
         drop(work);
-        sender.complete(outcome.and_then(|()| result.expect("the job has run")));
+        sender.complete(outcome.and_then(|()| final_result(result)));
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct RequestsOutcome {
 
 /// Runs requests and appends their replies to `out`.
 ///
-/// Any error aborts all of them. After [`Error::Busy`](crate::error::Error::Busy), they must run as
+/// Any error aborts all of them. After [`Halt::Wait`](crate::wait::Halt::Wait), they must run as
 /// a task.
 pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     scope: &mut TxnScope<'_>,
@@ -93,7 +93,7 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
         }
         scope.view.check_write_set()?;
         match (grouping, scope.abort_reason.take()) {
-            (Grouping::Multi(_), Some(reason)) => return Err(reason),
+            (Grouping::Multi(_), Some(reason)) => return Err(reason.into()),
             _ if number == count => break,
             (Grouping::Merged, _) if has_scripts && is_late(scope.view) => break,
             (Grouping::Merged, _) if is_large(scope, out) => break,

@@ -17,6 +17,7 @@ use crate::reply_to::PartOutcome;
 use crate::resp::failure::{Failure, Result as CommandResult};
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Role, View};
+use crate::wait::Halt;
 
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
@@ -104,11 +105,11 @@ impl<'s> TxnScope<'s> {
     }
 
     /// Writes the error of a request, and records whether it aborts the transaction. Returns
-    /// [`Error::Busy`] instead of writing it.
+    /// [`Halt::Wait`] instead of writing it.
     #[cold]
-    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<Ending, Error> {
+    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<Ending, Halt> {
         match &failure {
-            Failure::Store(Error::Busy) => return Err(Error::Busy),
+            Failure::Wait(wait) => return Err((*wait).into()),
             Failure::Store(error) if error.aborts_transaction() => {
                 self.abort_reason.get_or_insert_with(|| error.clone());
             }
@@ -267,7 +268,7 @@ pub(crate) fn commit_or_abort(
     scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<Ending, Error> {
+) -> Result<Ending, Halt> {
     if command.is_script() {
         // A script has its own savepoint, because a failure also undoes it within `MULTI`.
         return run_request(command, args, scope, protocol, out);
@@ -290,20 +291,20 @@ pub fn run_alone(
     args: &[&[u8]],
     view: &mut View,
     out: &mut Vec<u8>,
-) -> Result<(), Error> {
+) -> Result<(), Halt> {
     run_request(command, args, &mut TxnScope::new(view, Reach::None), Protocol::Resp2, out)
         .map(drop)
 }
 
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
-/// Fails with [`Error::Busy`] if the transaction must be suspended, or if its task was cancelled.
+/// Returns [`Halt::Wait`] if the transaction must be suspended, or if its task was cancelled.
 pub(crate) fn run_request(
     command: &'static Command,
     args: &[&[u8]],
     scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<Ending, Error> {
+) -> Result<Ending, Halt> {
     let start_len = out.len();
     let refusal = scope.script_denial(command, args).or_else(|| scope.output_error(out));
     if let Some(refusal) = refusal {
@@ -354,7 +355,7 @@ fn run_part(
     args: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<PartOutcome, Error> {
+) -> Result<PartOutcome, Halt> {
     let start_len = out.len();
     let has_events = events::start(scope.changed_keys(), command);
     let sink = ReplySink { out, protocol, value: None };
@@ -376,7 +377,7 @@ fn run_per_key(
     scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<Ending, Error> {
+) -> Result<Ending, Halt> {
     if matches!(op, KeyOp::Set) && args.len().is_multiple_of(2) {
         Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
         return Ok(Ending::Failed);

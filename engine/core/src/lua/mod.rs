@@ -52,6 +52,7 @@ use crate::program::{Program, digest};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::shard::view::task_reads::Link;
+use crate::wait::Wait;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
@@ -236,7 +237,7 @@ fn with_lua<T>(
     let initial_bytes = interpreter.lua.used_memory();
     let result = work(&mut interpreter).map_err(|error| to_failure(&error));
     let result = match interpreter.context.limit_error() {
-        Some(_) if interpreter.context.is_suspended() => Err(Error::Busy.into()),
+        Some(_) if interpreter.context.is_suspended() => Err(Wait::Yield.into()),
         Some(MEMORY_EXCEEDED) => Err(out_of_memory(budget)),
         Some(error) => Err(Failure::limit(error)),
         None => result.map_err(|it| {

@@ -7,7 +7,6 @@ use gridkv_storage::MemoryStorage;
 use crate::account::{RequestLimits, WorkBudget};
 use crate::clock::ManualClock;
 use crate::commands::table::find;
-use crate::error::Error;
 use crate::exec::attempt::{Attempt, Detached, Work};
 use crate::exec::scope::Reach;
 use crate::exec::transaction::Transaction;
@@ -18,6 +17,7 @@ use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
 use crate::shard::{Layout, ShardOptions, Shards, View};
+use crate::wait::Halt;
 
 const TOO_SLOW: &str =
     "-ERR the script exceeded its time limit and was rolled back (script_timeout)|";
@@ -45,7 +45,7 @@ impl Script {
         let replies = view.transaction(|view| self.0.run(view, Reach::None));
         match replies {
             Ok(replies) => out.extend(published::detach(&replies.out).0),
-            Err(Error::Busy) => {}
+            Err(Halt::Wait(_)) => {}
             Err(error) => out.extend(encode_error(Failure::from(error))),
         }
         PartOutcome::Reply

@@ -36,7 +36,7 @@ use crate::transaction::execution::{
     TxnMessage, Vote,
 };
 use crate::transaction::locks::{BranchId, Locks, Waiter};
-use crate::wait::{DurablePoints, Wait, Waits, add_hold};
+use crate::wait::{DurablePoints, ShardTicket, ShardTickets, Wait, add_hold};
 
 /// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +81,7 @@ struct Branch {
     /// The number of outstanding locks, reads and log syncs.
     pending_count: usize,
     /// Tickets that pin the records read for this branch in memory.
-    tickets: Vec<Wait>,
+    tickets: Vec<ShardTicket>,
     holds: DurablePoints,
     failure: Option<Failure>,
     /// What its latest tickets were for.
@@ -147,7 +147,7 @@ impl Branches {
 
     /// Records that a lock, read or log sync that the branch was waiting for has completed or
     /// failed.
-    pub(super) fn wake(&mut self, id: BranchId, error: Option<Error>, tickets: Vec<Wait>) {
+    pub(super) fn wake(&mut self, id: BranchId, error: Option<Error>, tickets: Vec<ShardTicket>) {
         let branch = self.by_id.get_mut(&id).expect("a waiting branch exists");
         branch.tickets.extend(tickets);
         branch.failure = branch.failure.take().or_else(|| error.map(Failure::from));
@@ -346,7 +346,7 @@ impl Core {
                 self.disk_queue.push(
                     Some(token),
                     QueuedWork::Branch(id, branch.access),
-                    Waits::new(),
+                    ShardTickets::new(),
                 );
             } else {
                 lock_key(&mut self.locks, &mut self.shards, token, branch.access);
@@ -395,7 +395,7 @@ impl Core {
             }
             let next = branch.failure.take().map_or_else(|| self.step_branch(id, &mut branch), Err);
             self.shards.take_holds().into_iter().for_each(|hold| add_hold(&mut branch.holds, hold));
-            if next == Err(Failure::Store(Error::Busy)) {
+            if matches!(next, Err(Failure::Wait(_))) {
                 self.pause_branch(id, &mut branch);
                 break;
             }
@@ -461,7 +461,7 @@ impl Core {
         let needs_core = branch.state < BranchState::Writing
             && branch.execution.as_ref().is_some_and(|it| it.has_run());
         if branch.is_exclusive && needs_core && !self.locks.has_one_holder() {
-            return Err(Error::Busy.into());
+            return Err(Wait::Lock.into());
         }
         // It passes queued requests, which may be waiting for keys that it has frozen.
         lock_late_keys(&mut self.locks, &mut self.shards, branch);

@@ -27,7 +27,7 @@ use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, Job};
 use crate::exec::request::Request;
 use crate::transaction::locks::BranchId;
-use crate::wait::{Wait, Waits};
+use crate::wait::{ShardTicket, ShardTickets};
 
 /// While this many entries are queued, no new work is started, however small.
 const ENTRY_COUNT_MAX: usize = 16 << 10;
@@ -82,7 +82,7 @@ pub(crate) enum QueueId {
 pub(crate) struct QueueEntry {
     pub(crate) work: QueuedWork,
     /// Ready tickets, to be released when the work completes.
-    pub(crate) tickets: Vec<Wait>,
+    pub(crate) tickets: Vec<ShardTicket>,
     /// The first error among the ready tickets.
     pub(crate) error: Option<Error>,
     /// The number of tickets that are not ready.
@@ -97,7 +97,7 @@ pub(crate) struct QueueEntry {
 pub(crate) struct DiskQueue {
     /// Empty queues are removed.
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
-    tickets: BTreeMap<Wait, QueueId>,
+    tickets: BTreeMap<ShardTicket, QueueId>,
     last_keyless_id: u64,
     len: usize,
     bytes: usize,
@@ -135,7 +135,7 @@ impl DiskQueue {
 
     /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it
     /// can have `waits`.
-    pub(crate) fn push(&mut self, token: Option<Token>, work: QueuedWork, waits: Waits) {
+    pub(crate) fn push(&mut self, token: Option<Token>, work: QueuedWork, waits: ShardTickets) {
         if token.is_none() {
             self.last_keyless_id += 1;
         }
@@ -154,7 +154,7 @@ impl DiskQueue {
     }
 
     /// Returns the entry that was just popped to the front of its queue, to wait again.
-    pub(crate) fn requeue(&mut self, id: QueueId, mut entry: QueueEntry, waits: Waits) {
+    pub(crate) fn requeue(&mut self, id: QueueId, mut entry: QueueEntry, waits: ShardTickets) {
         assert!(!waits.is_empty(), "requeued work must wait for a ticket");
         self.register(id, &mut entry, waits).push_front(entry);
     }
@@ -164,7 +164,7 @@ impl DiskQueue {
         &mut self,
         id: QueueId,
         entry: &mut QueueEntry,
-        waits: Waits,
+        waits: ShardTickets,
     ) -> &mut VecDeque<QueueEntry> {
         self.len += 1;
         self.bytes += entry.work.memory_bytes();
@@ -182,7 +182,11 @@ impl DiskQueue {
     }
 
     /// Marks a ticket as ready. Returns the queue that was waiting for it, if any.
-    pub(crate) fn on_ready(&mut self, wait: Wait, result: Result<(), Error>) -> Option<QueueId> {
+    pub(crate) fn on_ready(
+        &mut self,
+        wait: ShardTicket,
+        result: Result<(), Error>,
+    ) -> Option<QueueId> {
         let id = self.tickets.remove(&wait)?;
         let entry = &mut self.queues.get_mut(&id).expect("a registered ticket has a queue")[0];
         entry.pending_ticket_count -= 1;
@@ -234,8 +238,8 @@ mod tests {
 
     use super::*;
 
-    fn wait(ticket: u64) -> Wait {
-        Wait { shard: 0, ticket: Ticket(ticket) }
+    fn wait(ticket: u64) -> ShardTicket {
+        ShardTicket { shard: 0, ticket: Ticket(ticket) }
     }
 
     fn queue_with(token: Option<Token>, tickets: &[u64]) -> DiskQueue {
@@ -253,7 +257,7 @@ mod tests {
         assert!(queue.pop(id, |_| true).is_none());
         queue.on_ready(wait(1), Ok(()));
         let entry = queue.pop(id, |_| true).unwrap();
-        queue.requeue(id, entry, Waits::from([wait(3)]));
+        queue.requeue(id, entry, ShardTickets::from([wait(3)]));
         queue.on_ready(wait(3), Err(Error::Interrupted));
         let entry = queue.pop(id, |_| true).unwrap();
         assert_eq!(entry.tickets, [wait(2), wait(1), wait(3)]);
@@ -263,7 +267,11 @@ mod tests {
     #[test]
     fn later_work_waits_behind_the_first() {
         let (token, mut queue) = (Token(7), queue_with(Some(Token(7)), &[1]));
-        queue.push(Some(token), QueuedWork::Branch(BranchId(2), Access::Write), Waits::new());
+        queue.push(
+            Some(token),
+            QueuedWork::Branch(BranchId(2), Access::Write),
+            ShardTickets::new(),
+        );
         let id = queue.on_ready(wait(1), Ok(())).unwrap();
         assert!(queue.pop(id, |work| work.access() == Access::Write).is_none());
         let order = std::iter::from_fn(|| queue.pop(id, |_| true)).map(|it| it.work.access());

@@ -26,7 +26,7 @@ use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::{Key, Shard, Shards, View};
 use crate::transaction::locks::{Locks, Waiter};
-use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
+use crate::wait::{Completed, DurablePoint, DurablePoints, Halt, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
 #[inline(always)]
@@ -141,7 +141,7 @@ impl Core {
             result
         })?;
         self.publish(Key { bytes: call.key(), token }, access);
-        Some(done)
+        Some(Completed { result: done.result.map_err(Halt::into_final_error), hold: done.hold })
     }
 
     /// Returns true if new work on the key must queue.
@@ -322,7 +322,8 @@ impl Core {
             self.shards.discard_waits();
         }
         let holds = self.shards.take_holds();
-        (!self.shards.stores().any(|it| it.must_retry())).then(|| result.map(|_| holds))
+        let must_retry = self.shards.stores().any(|it| it.must_retry());
+        (!must_retry).then(|| result.map(|_| holds).map_err(Halt::into_final_error))
     }
 
     /// Serves a batch from another core until it is done or the work budget is exhausted. The

@@ -6,7 +6,7 @@ use gridkv_cluster::Instant;
 
 use super::Core;
 use crate::replication::Replication;
-use crate::wait::Wait;
+use crate::wait::ShardTicket;
 
 /// Work that has made no progress for this long is reported.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
@@ -34,12 +34,12 @@ pub enum Awaited {
 
 impl Awaited {
     /// Returns what work with these tickets waits for, or `None` if it has only used its time slice.
-    pub(super) fn of(waits: &[Wait]) -> Option<Self> {
+    pub(super) fn of(waits: &[ShardTicket]) -> Option<Self> {
         if waits.is_empty() {
             Some(Self::Lock)
-        } else if waits.iter().any(Wait::is_for_capacity) {
+        } else if waits.iter().any(ShardTicket::is_for_capacity) {
             Some(Self::Capacity)
-        } else if waits.iter().any(Wait::is_pause) {
+        } else if waits.iter().any(ShardTicket::is_pause) {
             None
         } else {
             Some(Self::Disk)

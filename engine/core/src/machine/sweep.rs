@@ -24,6 +24,7 @@ use crate::shard::{Shard, Shards};
 use crate::types::btree::orphans::{
     Cursor, Deletion, delete_orphans, discover_owners, try_resolve,
 };
+use crate::wait::Wait;
 
 /// Maximum number of steps in flight on one core, and per event loop iteration.
 const STEP_COUNT_MAX: usize = 32;
@@ -129,7 +130,12 @@ impl Core {
             };
             let results = self.sweep.results.clone();
             self.sweep.running_count += 1;
-            self.start_job(Box::new(SweepJob { step, root, next: Err(Error::Busy), results }));
+            self.start_job(Box::new(SweepJob {
+                step,
+                root,
+                next: Err(Wait::Yield.into()),
+                results,
+            }));
         }
     }
 }
@@ -208,7 +214,7 @@ impl Job for SweepJob {
         self.next = self.run_step(shards);
     }
 
-    fn finish(self: Box<Self>, outcome: Result<()>) {
+    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let next = match (self.next, outcome, self.step) {
             (Ok(next @ Next::Nothing), ..) | (Ok(next), Ok(()), _) => next,
             // The slot may have left this node.

@@ -30,7 +30,7 @@ use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
 use crate::shard::{Key, View};
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
-use crate::wait::Completed;
+use crate::wait::{Completed, Halt};
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
 /// path would be wasted.
@@ -153,7 +153,7 @@ impl Core {
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut View, Option<Token>, Reach<'_>) -> Result<T, Error>,
+        work: impl FnOnce(&mut View, Option<Token>, Reach<'_>) -> Result<T, Halt>,
     ) -> Option<Completed<Result<T, Error>>> {
         let mut tokens = keys.map(|key| self.shards.token_key().token(key)).peekable();
         let first = tokens.peek().copied();
@@ -194,7 +194,12 @@ impl Core {
         }
         shard.store().discard_waits();
         let hold = shard.store().take_hold();
-        (!matches!(result, Err(Error::Busy))).then_some(Completed { result, hold })
+        let result = match result {
+            Ok(result) => Ok(result),
+            Err(Halt::Wait(_)) => return None,
+            Err(Halt::Error(error)) => Err(error),
+        };
+        Some(Completed { result, hold })
     }
 
     /// Starts a [`Submission::Transaction`](super::Submission::Transaction).

@@ -23,7 +23,7 @@ use gridkv_cluster::{Instant, Now, Token};
 use rustc_hash::FxHashMap;
 
 use super::{QueuedRequest, Replication};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::exec::equivalent::OwnedArgs;
 use crate::exec::job::{Access, Job};
 use crate::resp::Value;
@@ -198,7 +198,7 @@ impl Job for EvictionJob {
         true
     }
 
-    fn finish(self: Box<Self>, outcome: Result<()>) {
+    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         self.results.lock().push((self.victim, self.has_removed && outcome.is_ok()));
     }
 }

@@ -10,7 +10,7 @@ use gridkv_cluster::{Instant, Now, Version};
 use super::Replication;
 use crate::error::Error;
 use crate::shard::Shards;
-use crate::wait::Wait;
+use crate::wait::{Halt, ShardTicket};
 
 /// Delay before retrying to clear a store whose disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -25,7 +25,7 @@ pub(super) struct FlushProgress {
     /// The flushes up to this version have been applied.
     completed: Version,
     /// The ticket with which the flush waits for space in a write-ahead log.
-    wait: Option<Wait>,
+    wait: Option<ShardTicket>,
     /// When to retry after a disk was full.
     retry_at: Option<Instant>,
 }
@@ -66,7 +66,12 @@ impl Replication {
     }
 
     /// Resumes the flush if it was waiting for `wait`. Returns true if it was.
-    pub(super) fn resume_flush(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
+    pub(super) fn resume_flush(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        wait: ShardTicket,
+    ) -> bool {
         if self.flush.wait != Some(wait) {
             return false;
         }
@@ -92,8 +97,8 @@ impl Replication {
                 self.flush.completed = self.flush.latest;
             }
             // Clearing stops at the first shard that has to wait, so there is only one ticket.
-            Err(Error::Busy) => self.flush.wait = shards.take_waits().pop(),
-            Err(Error::DiskFull) => {
+            Err(Halt::Wait(_)) => self.flush.wait = shards.take_waits().pop(),
+            Err(Halt::Error(Error::DiskFull)) => {
                 self.flush.retry_at = Some(now.at + DISK_FULL_RETRY_DELAY);
                 shards.discard_waits();
             }

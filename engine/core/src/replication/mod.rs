@@ -92,7 +92,7 @@ use crate::exec::job::Job;
 use crate::exec::request::RequestPool;
 use crate::reply_to::{PartOutcome, ReplicaReplyTo, ReplyTo};
 use crate::shard::{Shard, Shards};
-use crate::wait::Wait;
+use crate::wait::ShardTicket;
 
 pub use self::commands::LookupStats;
 pub(crate) use self::commands::QueuedRequest;
@@ -495,7 +495,7 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        wait: Wait,
+        wait: ShardTicket,
         result: &Result<(), ReadError>,
     ) -> bool {
         self.assert_drained();

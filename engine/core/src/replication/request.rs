@@ -12,6 +12,7 @@ use crate::exec::request::Request;
 use crate::reply_to::PartOutcome;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::{DryRun, Effect};
+use crate::wait::Halt;
 
 /// A request with the result of its last run, which is held until the replicas have confirmed it.
 pub(super) enum ReplicatedRequest {
@@ -139,7 +140,9 @@ impl ReplicatedRequest {
                 *part == PartOutcome::Failed
             }
             Self::Job(job) => {
-                if let Err(error) = attempt.run(shards, token, &mut **job, &mut Vec::new()) {
+                if let Err(Halt::Error(error)) =
+                    attempt.run(shards, token, &mut **job, &mut Vec::new())
+                {
                     shards.by_token(token).fail_write_set(error);
                 }
                 false

@@ -6,6 +6,7 @@ use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, Outcome};
+use crate::wait::{Halt, Wait};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -23,6 +24,8 @@ pub enum Failure {
     CrossSlot,
     CrossDatabase,
     Store(Error),
+    /// The command is retried, so no client receives this.
+    Wait(Wait),
     /// A message that includes its error code.
     Text(String),
 }
@@ -61,6 +64,21 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<Wait> for Failure {
+    fn from(wait: Wait) -> Self {
+        Self::Wait(wait)
+    }
+}
+
+impl From<Halt> for Failure {
+    fn from(halt: Halt) -> Self {
+        match halt {
+            Halt::Wait(wait) => Self::Wait(wait),
+            Halt::Error(error) => Self::Store(error),
+        }
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -82,6 +100,7 @@ impl fmt::Display for Failure {
                  one hash tag, within one of the databases 1 to 15, or with --database-0 single",
             ),
             Self::Store(error) => write_store_error(error, f),
+            Self::Wait(wait) => write_store_error(&Halt::Wait(*wait).into_final_error(), f),
             Self::Text(text) => f.write_str(text),
         }
     }

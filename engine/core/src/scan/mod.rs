@@ -12,9 +12,9 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Token, ValueType};
 use gridkv_storage::{KeyOrder, KeyRange, Lookup};
 
-use crate::error::Error;
 use crate::root::type_name;
 use crate::shard::{CURSOR_OMITTED_BITS as OMITTED_BITS, Shards};
+use crate::wait::Halt;
 
 /// The number of index slots that one step examines.
 pub const STEP_INDEX_SLOTS: usize = 256;
@@ -70,13 +70,13 @@ impl FromStr for Cursor {
 pub type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
 
 /// Scans about `budget` index slots on the core that owns `from`. The next step may belong to
-/// another core. Fails with [`Error::Busy`] if keys must first be read from disk.
+/// another core. Returns [`Halt::Wait`] if keys must first be read from disk.
 pub fn by_token(
     shards: &mut Shards,
     from: Token,
     budget: usize,
     is_selected: impl Fn(&[u8]) -> bool,
-) -> Result<ScanStep<Token>, Error> {
+) -> Result<ScanStep<Token>, Halt> {
     let (store, mut keys) = (shards.store(from), Vec::new());
     let next = store.scan(from, budget, &mut |entry| {
         if is_selected(entry.key) {
@@ -94,7 +94,7 @@ pub fn by_database(
     from: Token,
     budget: usize,
     is_selected: impl Fn(&[u8]) -> bool,
-) -> Result<(ScanStep<Token>, Vec<Vec<u8>>), Error> {
+) -> Result<(ScanStep<Token>, Vec<Vec<u8>>), Halt> {
     let (store, mut found) = (shards.store(from), Vec::new());
     let next = store.scan_database(database, from, budget, &mut |entry| {
         found.extend(is_selected(entry.key).then(|| (entry.token, entry.key.to_vec())));
@@ -122,7 +122,7 @@ pub fn by_key(
     range: &KeyRange,
     order: KeyOrder,
     budget: usize,
-) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
+) -> Result<Option<ScanStep<Vec<u8>>>, Halt> {
     let mut keys = Vec::new();
     let next =
         shards.store(token).scan_range(range, order, budget, &mut |key| keys.push(key.to_vec()))?;

@@ -69,16 +69,11 @@ pub(super) enum TransactionRoute {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Deployment {
     /// `cache_bytes` is the memory limit, if keys are evicted to keep it.
-    Standalone {
-        cache_bytes: Option<u64>,
-        shard_count: u16,
-    },
+    Standalone { cache_bytes: Option<u64>, shard_count: u16 },
     /// Configured for a cluster, but not a member yet.
     Joining,
     /// `version` is that of the protocol which all members speak.
-    Member {
-        version: u16,
-    },
+    Member { version: u16 },
 }
 
 /// Where the keys of a node are.
@@ -367,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_is_isolated_on_a_node_and_in_one_slot() {
+    fn flush_is_isolated_within_one_slot() {
         let numbered = parse_database(b"1").unwrap();
         let outdated = Deployment::Member { version: VERSION_FLUSHDB - 1 };
         for (deployment, line, database, expected) in [

@@ -103,7 +103,7 @@ impl Store {
         admitted.map_err(|error| match error {
             // Each value was checked when it was written.
             StoreError::TooLarge { value_bytes, .. } if count > 1 => {
-                Error::TransactionTooLarge { bytes: value_bytes }
+                Error::TransactionTooLarge { bytes: value_bytes }.into()
             }
             error => self.on_store_error(error),
         })

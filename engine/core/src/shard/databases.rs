@@ -7,6 +7,7 @@ use gridkv_storage::{Entry, Reporting, Stats, Step};
 use super::{Shard, Store};
 use crate::error::Result;
 use crate::root::PageKey;
+use crate::wait::Wait;
 
 /// The bits of a token that the cursor of a client cannot represent.
 pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;
@@ -52,7 +53,7 @@ impl Store {
         }
         match self.shard.replica.count_databases(self.shard.range, self.shard.now) {
             Step::Done(()) => Ok(self.shard.database_counts()),
-            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
         }
     }
 

@@ -95,7 +95,7 @@ impl Shard {
         let store = self.replica.store();
         let is_sealing = names.iter().any(|name| store.is_sealing(name));
         if is_sealing && (store.has_failed() || store.is_blocked()) {
-            return Err(Error::NotDurable);
+            return Err(Error::NotDurable.into());
         }
         Ok(!is_sealing)
     }

@@ -16,7 +16,8 @@ use gridkv_storage::{Eviction, LogPosition};
 use super::markers::{RunDisk, lane_write};
 use super::view::write_set::KeyWrite;
 use super::{Shard, Store};
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::wait::Halt;
 
 /// The state of a shard's flushes, apart from that of its store.
 #[derive(Default)]
@@ -184,14 +185,14 @@ impl Store {
         while self.shard.is_reclaiming() {
             match self.with_blocking_reads(Self::reclaim_flushed) {
                 Ok(()) => tickets.drain(..).for_each(|ticket| self.shard.release(ticket)),
-                Err(Error::Busy) => loop {
+                Err(Halt::Wait(_)) => loop {
                     self.shard.tick(run_disk()?);
                     if let Some((ticket, result)) = self.shard.poll_ready() {
                         tickets.push(ticket);
                         break result.map_err(io::Error::other)?;
                     }
                 },
-                Err(error) => return Err(io::Error::other(error)),
+                Err(Halt::Error(error)) => return Err(io::Error::other(error)),
             }
         }
         self.hold = None;

@@ -23,6 +23,6 @@ impl<'a> Key<'a> {
     /// Fails for the key of a hidden record, which only the engine may write.
     #[inline]
     pub(crate) fn check_writable(self) -> Result<()> {
-        if is_hidden(self.bytes) { Err(Error::ReservedKey) } else { Ok(()) }
+        if is_hidden(self.bytes) { Err(Error::ReservedKey.into()) } else { Ok(()) }
     }
 }

@@ -29,7 +29,7 @@ use super::sequencer::{Decision, Sequencer};
 use super::view::write_set::KeyWrite;
 use super::{Role, Shard, Store};
 use crate::error::{Error, Result};
-use crate::wait::HoldState;
+use crate::wait::{Halt, HoldState};
 
 /// A shard syncs its markers after this long or this many, whatever its durability. Once they are
 /// irrevocable, it logs a horizon, so that no loss of another shard can roll it far back.
@@ -131,9 +131,9 @@ impl Shard {
     pub(crate) fn check_sequencer(&self) -> Result<()> {
         let marks = self.sequencer().marks();
         if marks.is_condemned(u64::MAX) {
-            return Err(Error::LogFailed);
+            return Err(Error::LogFailed.into());
         }
-        if marks.is_blocked(u64::MAX) { Err(Error::DiskFull) } else { Ok(()) }
+        if marks.is_blocked(u64::MAX) { Err(Error::DiskFull.into()) } else { Ok(()) }
     }
 
     /// Fails if the shard accepts no writes because of another one.
@@ -141,8 +141,8 @@ impl Shard {
     pub(super) const fn check_writable(&self) -> Result<()> {
         match (self.markers.is_condemned, self.markers.is_blocked) {
             (false, false) => Ok(()),
-            (true, _) => Err(Error::LogFailed),
-            (false, true) => Err(Error::DiskFull),
+            (true, _) => Err(Halt::Error(Error::LogFailed)),
+            (false, true) => Err(Halt::Error(Error::DiskFull)),
         }
     }
 
@@ -232,7 +232,7 @@ impl Store {
         if self.shard.markers.logged.0 < self.shard.markers.last_serial {
             match self.log_horizon(self.shard.markers.last_serial, None) {
                 // A flush must be able to free the disk. The shards that it clears log a horizon instead.
-                Err(Error::DiskFull) => self.shard.sequencer().on_horizon_missing(),
+                Err(Halt::Error(Error::DiskFull)) => self.shard.sequencer().on_horizon_missing(),
                 result => result?,
             }
         }
@@ -345,7 +345,7 @@ impl Store {
         let mut markers = ShardMarkers::read((self.shard.index, self.shard.range), |key| {
             let read = |it: &mut Self| {
                 let record = if has_lanes { it.lookup::<false>(it.shard.key(key))? } else { None };
-                Ok::<_, Error>(record.map(|it| (it.version.timestamp, it.value.to_vec())))
+                Ok::<_, Halt>(record.map(|it| (it.version.timestamp, it.value.to_vec())))
             };
             self.with_blocking_reads(read)
         });
@@ -412,9 +412,9 @@ impl Store {
     ) -> io::Result<()> {
         while let Err(error) = self.with_blocking_reads(&write) {
             match error {
-                Error::Busy => self.shard.tick(run_disk()?),
-                Error::DiskFull => return Err(io::ErrorKind::StorageFull.into()),
-                error => return Err(io::Error::other(error)),
+                Halt::Wait(_) => self.shard.tick(run_disk()?),
+                Halt::Error(Error::DiskFull) => return Err(io::ErrorKind::StorageFull.into()),
+                Halt::Error(error) => return Err(io::Error::other(error)),
             }
         }
         self.hold = None;

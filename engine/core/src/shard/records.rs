@@ -12,6 +12,7 @@ use super::{Key, Role, SMALL_VALUE_BYTES, Shard, Store};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
+use crate::wait::{Halt, Wait};
 
 /// Maximum total size of the values that a transaction requests from disk at once.
 const READ_BATCH_BYTES_MAX: usize = 256 << 20;
@@ -142,9 +143,9 @@ impl Store {
     }
 
     /// Converts the store's rejection of a write into the caller's error.
-    pub(crate) fn on_store_error(&mut self, error: StoreError) -> Error {
-        match error {
-            StoreError::Busy(ticket) => self.missing.need_ticket(ticket),
+    pub(crate) fn on_store_error(&mut self, error: StoreError) -> Halt {
+        let error = match error {
+            StoreError::Busy(ticket) => return self.missing.need_ticket(ticket, Wait::Space),
             StoreError::DiskFull => Error::DiskFull,
             StoreError::LogFailed => Error::LogFailed,
             StoreError::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
@@ -154,7 +155,8 @@ impl Store {
             StoreError::TooLarge { value_bytes, .. } => {
                 Error::ValueTooLarge { bytes: value_bytes, max_bytes: self.shard.value_bytes_max }
             }
-        }
+        };
+        error.into()
     }
 
     /// Returns true if the current call has requested as many records as may be read at once.
@@ -182,7 +184,7 @@ impl Store {
                 let aligned = Token(next.0 & u64::MAX << super::CURSOR_OMITTED_BITS);
                 if aligned > last { aligned } else { next }
             })),
-            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
         }
     }
 
@@ -204,7 +206,7 @@ impl Store {
         {
             None => Ok(None),
             Some(Step::Done(next)) => Ok(Some(next)),
-            Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket)),
+            Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
         }
     }
 
@@ -213,7 +215,7 @@ impl Store {
         self.hold_for_scan();
         match self.shard.replica.store_mut().random(self.shard.now) {
             Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
-            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
         }
     }
 

@@ -15,7 +15,7 @@ use super::{Key, Role, Shard, Store};
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
-use crate::wait::Wait;
+use crate::wait::{Halt, ShardTicket};
 
 /// Maximum number of records that one merge waits for concurrently.
 const MERGE_WAIT_COUNT_MAX: usize = 256;
@@ -64,7 +64,7 @@ impl Shard {
         &mut self,
         clock: &mut HybridClock,
         context: &Context<'_>,
-        wait: Wait,
+        wait: ShardTicket,
         result: &Result<(), ReadError>,
     ) -> bool {
         let is_handled = self.replica.on_ready(clock, context, wait.ticket, result);
@@ -312,8 +312,8 @@ impl Store {
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {
-        RecordError::Refused(match self.on_store_error(error) {
-            Error::Busy => return RecordError::Busy,
+        let Halt::Error(error) = self.on_store_error(error) else { return RecordError::Busy };
+        RecordError::Refused(match error {
             Error::DiskFull => Reason::DiskFull,
             Error::OutOfMemory { .. } => Reason::OutOfMemory,
             Error::ValueTooLarge { .. } => Reason::TooLarge,

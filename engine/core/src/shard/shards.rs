@@ -9,9 +9,8 @@ use smallvec::SmallVec;
 
 use super::{Shard, ShardOptions, Store, View};
 use crate::account::WorkBudget;
-use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
-use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
+use crate::wait::{DurablePoint, DurablePoints, Halt, HoldState, ShardTicket, ShardTickets};
 
 /// The number of records that are prefetched together.
 const PREFETCH_COUNT: usize = 32;
@@ -273,15 +272,15 @@ impl Shards {
     }
 
     /// Returns the next ticket that is ready.
-    pub(crate) fn poll_ready(&mut self) -> Option<(Wait, Result<(), ReadError>)> {
+    pub(crate) fn poll_ready(&mut self) -> Option<(ShardTicket, Result<(), ReadError>)> {
         self.iter_mut().find_map(|shard| {
             let (ticket, result) = shard.poll_ready()?;
-            Some((Wait { shard: shard.index(), ticket }, result))
+            Some((ShardTicket { shard: shard.index(), ticket }, result))
         })
     }
 
     /// Releases the values that were read for a ticket.
-    pub(crate) fn release(&mut self, wait: Wait) {
+    pub(crate) fn release(&mut self, wait: ShardTicket) {
         if !wait.is_pause() {
             self.by_index(wait.shard).store().shard.release(wait.ticket);
         }
@@ -289,9 +288,9 @@ impl Shards {
 
     /// Like [`Shards::take_waits`], for work that has waited before. If it has paused, this releases
     /// its `tickets`, so that a long command does not pin everything that it reads.
-    pub(crate) fn take_next_waits(&mut self, tickets: &mut Vec<Wait>) -> Waits {
+    pub(crate) fn take_next_waits(&mut self, tickets: &mut Vec<ShardTicket>) -> ShardTickets {
         let waits = self.take_waits();
-        if waits.iter().any(Wait::is_pause) {
+        if waits.iter().any(ShardTicket::is_pause) {
             tickets.drain(..).for_each(|ticket| self.release(ticket));
         }
         waits
@@ -299,8 +298,8 @@ impl Shards {
 
     /// Takes the tickets that the last job must wait for before it is retried. They are empty if it
     /// has completed.
-    pub(crate) fn take_waits(&mut self) -> Waits {
-        let waits: Waits = self.stores().flat_map(Store::take_waits).collect();
+    pub(crate) fn take_waits(&mut self) -> ShardTickets {
+        let waits: ShardTickets = self.stores().flat_map(Store::take_waits).collect();
         if !waits.is_empty() {
             // The job has not returned data from the other shards either.
             self.take_holds();
@@ -394,7 +393,7 @@ pub struct RolledLogs {
 
 /// Returns the work of a job that rolls a core's logs. The job completes when all earlier writes
 /// are durable.
-pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<RolledLogs, Error> + Send {
+pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<RolledLogs, Halt> + Send {
     let mut rolled_count = 0;
     // The job is retried if a log has no space to roll. Logs that were already rolled are skipped.
     move |shards: &mut Shards| {

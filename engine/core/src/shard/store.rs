@@ -4,7 +4,7 @@
 //! # Values on disk
 //!
 //! If a value must first be read from disk, or the write-ahead log has no space for a write, a call
-//! fails with [`Error::Busy`] without changing anything, and records what it needs. The core retries
+//! returns [`Halt::Wait`] without changing anything, and records what it needs. The core retries
 //! it once that is available. A call that cannot be retried reads synchronously instead.
 //!
 //! # Durability
@@ -20,7 +20,7 @@ use gridkv_storage::{Durability, LogPosition, Lookup, Ticket};
 
 use super::{Key, Shard};
 use crate::error::{Error, Result};
-use crate::wait::{DurablePoint, Wait, Waits};
+use crate::wait::{DurablePoint, Halt, ShardTicket, ShardTickets, Wait};
 
 /// Maximum number of keys that a call may wait for at once. It requests the remaining ones when it
 /// is retried.
@@ -65,28 +65,28 @@ impl Dependencies {
         self.is_paused = was_paused;
     }
 
-    pub(super) const fn need_pause(&mut self) -> Error {
+    pub(super) const fn need_pause(&mut self) -> Halt {
         (self.is_paused, self.is_waiting) = (true, true);
-        Error::Busy
+        Halt::Wait(Wait::Yield)
     }
 
-    /// Records that the call needs the record of `key`. Returns the error for the call.
+    /// Records that the call needs the record of `key`.
     #[cold]
-    pub(crate) fn need_record(&mut self, token: Token, key: &[u8]) -> Error {
+    pub(crate) fn need_record(&mut self, token: Token, key: &[u8]) -> Halt {
         self.is_waiting = true;
         // The pages that follow a page are not known before it is read.
         self.needs_task |= is_hidden(key);
         if self.records.len() < RECORD_COUNT_MAX {
             self.records.push((token, key.to_vec()));
         }
-        Error::Busy
+        Halt::Wait(Wait::Disk)
     }
 
-    /// Records that the call waits for a ticket. Returns the error for the call.
-    pub(crate) fn need_ticket(&mut self, ticket: Ticket) -> Error {
+    /// Records that the call waits for a ticket.
+    pub(crate) fn need_ticket(&mut self, ticket: Ticket, wait: Wait) -> Halt {
         self.is_waiting = true;
         self.tickets.push(ticket);
-        Error::Busy
+        Halt::Wait(wait)
     }
 }
 
@@ -113,15 +113,15 @@ impl Store {
     }
 
     /// Makes the call wait for the next event loop iteration.
-    pub(crate) const fn pause(&mut self) -> Error {
+    pub(crate) const fn pause(&mut self) -> Halt {
         self.missing.need_pause()
     }
 
     /// Makes the call wait until a task slot, a permit or memory may have been released.
-    pub(crate) const fn wait_for_capacity(&mut self) -> Error {
+    pub(crate) const fn wait_for_capacity(&mut self) -> Halt {
         self.missing.needs_capacity = true;
         self.missing.is_waiting = true;
-        Error::Busy
+        Halt::Wait(Wait::Capacity)
     }
 
     /// Prepares to read a record: holds the reply until the record is durable and, for a call that
@@ -205,9 +205,9 @@ impl Store {
 
     /// Takes the waits of the last call. Unless they are empty, the call has changed nothing and
     /// must be retried.
-    pub(crate) fn take_waits(&mut self) -> Waits {
+    pub(crate) fn take_waits(&mut self) -> ShardTickets {
         if self.missing.is_empty() {
-            return Waits::new();
+            return ShardTickets::new();
         }
         // The call has not returned any data either.
         self.hold = None;
@@ -224,7 +224,7 @@ impl Store {
         if !keys.is_empty() {
             tickets.push(self.shard.replica.store_mut().load_all(&keys));
         }
-        tickets.into_iter().map(|ticket| Wait { shard: self.shard.index, ticket }).collect()
+        tickets.into_iter().map(|ticket| ShardTicket { shard: self.shard.index, ticket }).collect()
     }
 
     /// Has the current inline attempt repeated as a task if it waits for large or many records. A task loads

@@ -20,6 +20,7 @@ use crate::shard::sequencer::{Decision, ShardIds};
 use crate::shard::view::stepped_batch::{SteppedBatch, write_work};
 use crate::shard::view::write_set::KeyWrite;
 use crate::shard::{Key, Role, Shard, Shards, Store};
+use crate::wait::{Halt, Wait};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;
@@ -112,7 +113,7 @@ impl Commit {
         self.done_count > 0
     }
 
-    /// Applies the writes. Fails like [`Store::admit`]. After [`Error::Busy`], the next call resumes
+    /// Applies the writes. Fails like [`Store::admit`]. After [`Halt::Wait`], the next call resumes
     /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
@@ -127,7 +128,7 @@ impl Commit {
         if self.done_count == 0 {
             // Recovery would take its marker as proof that the shard has the earlier transaction.
             if !self.is_next(shards) {
-                return Err(Error::LogFailed);
+                return Err(Error::LogFailed.into());
             }
             if !self.is_prepared {
                 self.write_new_pages(shards)?;
@@ -155,7 +156,7 @@ impl Commit {
             self.done_count += part.len();
             shards.budget().add(WorkBudget::PER_ITERATION);
             if part.len() < rest.len() {
-                return Err(Error::Busy);
+                return Err(Wait::Yield.into());
             }
         }
         Ok(())
@@ -178,11 +179,11 @@ impl Commit {
         let markers = self.markers(shards);
         match self.reserve(shards, &markers) {
             Ok(()) => self.is_prepared = true,
-            Err(Error::Busy) if self.is_ordered => {
+            Err(Halt::Wait(wait)) if self.is_ordered => {
                 self.load_keys(shards, &markers)?;
-                return Err(Error::Busy);
+                return Err(wait.into());
             }
-            Err(Error::Busy) => {
+            Err(Halt::Wait(_)) => {
                 // Reads depend on no other transaction.
                 shards.discard_waits();
                 self.load_keys(shards, &markers)?;
@@ -243,7 +244,7 @@ impl Commit {
         while let Some(pages) = &mut self.new_pages
             && let Some(page) = pages.last()
         {
-            if exists(shards, page) == Err(Error::Busy) {
+            if matches!(exists(shards, page), Err(Halt::Wait(_))) {
                 try_map_all(pages.iter().rev().take(LOOKAHEAD_COUNT), |it| exists(shards, it))?;
             }
             let (token, store) = (page.token, shards.store(page.token));
@@ -275,7 +276,7 @@ impl Commit {
                 store.admit(mutations, role)
             }
         });
-        if admitted == Err(Error::Busy) {
+        if matches!(admitted, Err(Halt::Wait(_))) {
             self.load_keys(shards, markers)?;
         }
         admitted.map(|()| by_shard)

@@ -43,6 +43,7 @@ use crate::shard::view::task_reads::{
 };
 use crate::shard::view::write_set::{KeyWrite, SMALL_TRANSACTION_BYTES};
 use crate::shard::{Shard, Shards, View, flush_write};
+use crate::wait::{Halt, Wait};
 
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
@@ -115,7 +116,7 @@ pub(crate) struct Participant {
 }
 
 /// The task of a transaction. It stays on the core where it has started.
-pub(crate) type TransactionTask = Task<Result<Vec<Replies>, Error>>;
+pub(crate) type TransactionTask = Task<Result<Vec<Replies>, Halt>>;
 
 /// What a transaction needs after a step of its task.
 #[derive(PartialEq, Eq)]
@@ -371,7 +372,7 @@ impl Execution {
     }
 
     /// Copies the wanted records of this core, and answers a query for it. Records on disk are
-    /// requested together. After [`Error::Busy`], call it again.
+    /// requested together. After [`Halt::Wait`], call it again.
     pub(crate) fn serve(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
         if self.stops_time {
             self.copied_at = shards.iter().map(Shard::now).fold(self.copied_at, WallTime::max);
@@ -429,7 +430,7 @@ impl Execution {
                 break;
             };
             match found {
-                Err(Error::Busy) => {
+                Err(Halt::Wait(_)) => {
                     wanted.push_back(read);
                     waiting_count += 1;
                 }
@@ -461,11 +462,11 @@ impl Execution {
             // The pause releases the records that have been copied.
             shards.store(wanted[0].token).pause();
         }
-        if wanted.is_empty() { Ok(()) } else { Err(Error::Busy.into()) }
+        if wanted.is_empty() { Ok(()) } else { Err(Wait::Disk.into()) }
     }
 
     /// Starts the task or runs its next step. At its end, the writes are distributed to their cores.
-    /// After [`Error::Busy`], call it again.
+    /// After [`Halt::Wait`], call it again.
     pub(crate) fn run(
         &mut self,
         slot: &mut Option<TransactionTask>,
@@ -519,7 +520,7 @@ impl Execution {
         }
     }
 
-    fn start_task(&mut self, shard: &mut View) -> Result<TransactionTask, Error> {
+    fn start_task(&mut self, shard: &mut View) -> Result<TransactionTask, Halt> {
         if !TransactionTask::can_start(shard, &self.grant) {
             return Err(shard.store().wait_for_capacity());
         }
@@ -584,7 +585,7 @@ impl Execution {
 
     fn finish(
         &mut self,
-        Output { result, writes, .. }: Output<Result<Vec<Replies>, Error>>,
+        Output { result, writes, .. }: Output<Result<Vec<Replies>, Halt>>,
         shards: &Shards,
     ) -> Result<(), Failure> {
         self.replies = result?;
@@ -641,11 +642,7 @@ fn reads(transactions: &Group) -> impl Iterator<Item = (&[u8], Usage)> {
 }
 
 /// Runs transactions on one write set, as long as they may share their time for expiry.
-fn run_all(
-    transactions: &Group,
-    shard: &mut View,
-    reach: Reach<'_>,
-) -> Result<Vec<Replies>, Error> {
+fn run_all(transactions: &Group, shard: &mut View, reach: Reach<'_>) -> Result<Vec<Replies>, Halt> {
     let mut replies = Vec::with_capacity(transactions.len());
     for transaction in transactions {
         if !replies.is_empty() && is_late(shard) {

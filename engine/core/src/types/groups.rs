@@ -193,7 +193,7 @@ impl Stream<'_, '_> {
     }
 
     pub(crate) fn consumer_name(&mut self, consumer: Serial) -> Result<&[u8]> {
-        self.0.get(NAMES, &consumer.0)?.ok_or(Error::Corrupt)
+        self.0.get(NAMES, &consumer.0)?.ok_or(Error::Corrupt.into())
     }
 
     /// Returns a consumer, creating it if necessary.

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use super::btree::{Collection, Direction};
 use super::{span, try_visit, window};
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::wait::Halt;
 
 const ELEMENTS: usize = 0;
 
@@ -35,7 +36,7 @@ impl List<'_, '_> {
     }
 
     /// Visits and removes up to `count` elements at one end.
-    pub(crate) fn pop<E: From<Error>>(
+    pub(crate) fn pop<E: From<Halt>>(
         &mut self,
         end: Direction,
         count: u64,
@@ -53,7 +54,7 @@ impl List<'_, '_> {
         self.0.remove_range(ELEMENTS, indexes)
     }
 
-    pub(crate) fn for_each<E: From<Error>>(
+    pub(crate) fn for_each<E: From<Halt>>(
         &mut self,
         indexes: Range<u64>,
         direction: Direction,

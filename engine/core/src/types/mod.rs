@@ -1,7 +1,7 @@
 //! The data types, independent of any client protocol. `List`, `Set`, `SortedSet` and
 //! `Stream` are typed views of a [`Collection`]; a `HyperLogLog` is a string.
 //!
-//! Any method of a view that returns a `Result` can fail with [`Error::Busy`] if a page is on disk,
+//! Any method of a view that returns a `Result` can return [`Halt::Wait`] if a page is on disk,
 //! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.
 
 pub mod btree;
@@ -33,6 +33,7 @@ use crate::root::Kind;
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, View};
 use crate::types::hash::write_hash;
+use crate::wait::Halt;
 
 /// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another
 /// type, and show an absent key as empty.
@@ -41,7 +42,7 @@ macro_rules! open_as {
         impl $view<'_, '_> {$(
             #[doc = concat!("See [`btree::open::", stringify!($open), "`].")]
             #[inline]
-            pub(crate) fn $name<T, E: From<Error>>(
+            pub(crate) fn $name<T, E: From<Halt>>(
                 view: &mut View,
                 key: Key<'_>,
                 work: impl FnOnce(&mut $view<'_, '_>) -> Result<T, E>,
@@ -69,7 +70,7 @@ fn concat(parts: &[&[u8]]) -> Buffer {
 
 /// Removes the first `N` bytes of a stored key or value.
 #[inline]
-fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Error> {
+fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Halt> {
     let (first, rest) = bytes.split_first_chunk().ok_or(Error::Corrupt)?;
     *bytes = rest;
     Ok(*first)
@@ -77,7 +78,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Error> {
 
 /// Like [`Collection::visit`], but stops at the first error of `visit`.
 #[inline]
-fn try_visit<E: From<Error>>(
+fn try_visit<E: From<Halt>>(
     collection: &mut Collection<'_>,
     tree: usize,
     ranks: Range<u64>,
@@ -120,7 +121,7 @@ pub fn write_as(
     value_type: ValueType,
     value: &[u8],
     expires_at: Option<WallTime>,
-) -> Result<bool, Error> {
+) -> Result<bool, Halt> {
     match value_type {
         ValueType::Hash => write_hash(view, key, value, expires_at),
         ValueType::Collection => {
@@ -141,7 +142,7 @@ pub(crate) fn set_expiry(
     view: &mut View,
     key: Key<'_>,
     expires_at: Option<WallTime>,
-) -> Result<bool, Error> {
+) -> Result<bool, Halt> {
     if expires_at.is_some_and(|time| time <= view.now()) {
         return view.remove(key);
     }

@@ -25,7 +25,7 @@ pub(super) struct Reference(ArrayVec<u8, BYTES_MAX>);
 impl Reference {
     #[inline]
     pub(super) fn of(collection: &Collection<'_>) -> Result<Self> {
-        collection.meta().try_into().map(Self).map_err(|_| Error::Corrupt)
+        collection.meta().try_into().map(Self).map_err(|_| Error::Corrupt.into())
     }
 
     /// Like [`Reference::of`], before `member` may be added.
@@ -62,8 +62,10 @@ impl Reference {
         if self.0.is_empty() {
             return Ok(stored);
         }
-        let Some((&code, rest)) = stored.split_first() else { return Err(Error::Corrupt) };
-        let Some(prefix) = self.0.get(..code.min(!code).into()) else { return Err(Error::Corrupt) };
+        let Some((&code, rest)) = stored.split_first() else { return Err(Error::Corrupt.into()) };
+        let Some(prefix) = self.0.get(..code.min(!code).into()) else {
+            return Err(Error::Corrupt.into());
+        };
         if prefix.is_empty() {
             return Ok(rest);
         }

@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View};
 use crate::types::btree::open::read_collection;
+use crate::wait::Halt;
 
 pub(super) const MEMBERS: usize = 0;
 /// The approximate time of a visit without its pages, in nanoseconds.
@@ -109,7 +110,7 @@ pub(crate) struct Members<'c, 's>(pub(crate) &'c mut Collection<'s>, pub(super) 
 
 impl Members<'_, '_> {
     /// Opens a key of `kind`, which is a set or a sorted set.
-    pub(crate) fn read<T, E: From<Error>>(
+    pub(crate) fn read<T, E: From<Halt>>(
         view: &mut View,
         key: Key<'_>,
         kind: Kind,
@@ -156,7 +157,7 @@ impl Members<'_, '_> {
         })
     }
 
-    pub(crate) fn for_each<E: From<Error>>(
+    pub(crate) fn for_each<E: From<Halt>>(
         &mut self,
         positions: Range<u64>,
         mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
@@ -169,7 +170,7 @@ impl Members<'_, '_> {
     }
 
     /// Visits the members at `positions`. Their pages are fetched together.
-    pub(crate) fn for_each_at<E: From<Error>>(
+    pub(crate) fn for_each_at<E: From<Halt>>(
         &mut self,
         positions: &[u64],
         mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,

@@ -18,6 +18,7 @@ use super::{Buffer, concat, span, take, try_visit};
 use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Result};
 use crate::root::Kind;
+use crate::wait::Halt;
 
 const ORDER: usize = 1;
 const SIGN: u64 = 1 << 63;
@@ -98,7 +99,7 @@ impl<'s> SortedSet<'_, 's> {
     /// Passes the score of a member to `change`, and sets the score that it returns, if any. That
     /// must not be NaN. Returns both scores.
     #[inline]
-    pub(crate) fn change<E: From<Error>>(
+    pub(crate) fn change<E: From<Halt>>(
         &mut self,
         member: &[u8],
         change: impl FnOnce(Option<f64>) -> Result<Option<f64>, E>,
@@ -198,7 +199,7 @@ impl<'s> SortedSet<'_, 's> {
         let Some(score) = self.members().score(member)? else { return Ok(None) };
         let reference = &Reference::of(self.0)?;
         let (rank, is_present) = self.0.rank(ORDER, &order_key(reference, member, score))?;
-        if is_present { Ok(Some((rank, score))) } else { Err(Error::Corrupt) }
+        if is_present { Ok(Some((rank, score))) } else { Err(Error::Corrupt.into()) }
     }
 
     /// Returns the number of members before `cut`.
@@ -241,7 +242,7 @@ impl<'s> SortedSet<'_, 's> {
         Ok(low)
     }
 
-    pub(crate) fn for_each<E: From<Error>>(
+    pub(crate) fn for_each<E: From<Halt>>(
         &mut self,
         ranks: Range<u64>,
         direction: Direction,

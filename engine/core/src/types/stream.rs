@@ -13,6 +13,7 @@ use std::ops::{Range, RangeInclusive};
 use super::btree::{Collection, Direction};
 use super::{Buffer, concat, take, try_visit};
 use crate::error::{Error, Result};
+use crate::wait::Halt;
 
 const ENTRIES: usize = 0;
 const LONG_LENGTH: u8 = u8::MAX;
@@ -75,7 +76,7 @@ impl<'a> EntryFields<'a> {
     fn new(bytes: &'a [u8]) -> Result<Self> {
         let mut rest = Self(bytes);
         let is_valid = rest.by_ref().count().is_multiple_of(2) && rest.0.is_empty();
-        if is_valid { Ok(Self(bytes)) } else { Err(Error::Corrupt) }
+        if is_valid { Ok(Self(bytes)) } else { Err(Error::Corrupt.into()) }
     }
 }
 
@@ -199,7 +200,7 @@ impl Stream<'_, '_> {
         Ok(start..start.max(end + u64::from(is_present)))
     }
 
-    pub(crate) fn for_each<E: From<Error>>(
+    pub(crate) fn for_each<E: From<Halt>>(
         &mut self,
         ranks: Range<u64>,
         direction: Direction,

@@ -27,6 +27,7 @@ use crate::runtime::mailbox::Message;
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::state::CoreState;
 use gridkv_core::shard::View;
+use gridkv_core::wait::Halt;
 
 /// A handle to an open engine. Cloning is cheap, and all clones on all threads use the same engine.
 ///
@@ -282,7 +283,7 @@ impl Handle {
         &self,
         access: Access,
         key: Vec<u8>,
-        work: impl FnMut(&mut View, &[u8]) -> Result<T, Error> + Send + 'static,
+        work: impl FnMut(&mut View, &[u8]) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
         self.on_owner_with_payload(access, key, 0, work).await
     }
@@ -293,7 +294,7 @@ impl Handle {
         access: Access,
         key: Vec<u8>,
         payload_bytes: usize,
-        mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Error> + Send + 'static,
+        mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
         let (level, ordered_at) = (self.level, self.levels(token).1);

@@ -10,6 +10,7 @@ use gridkv_core::shard::{RequestId, SetOptions, SetOutcome};
 use super::Handle;
 use crate::runtime::closure::{self, Guarded};
 use gridkv_core::shard::View;
+use gridkv_core::wait::Halt;
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
 ///
@@ -155,7 +156,7 @@ impl Once {
         key: &[u8],
         id: RequestId,
         bytes: usize,
-        mut work: impl FnMut(&mut View, &[u8]) -> Result<Vec<u8>, Error> + Send + 'static,
+        mut work: impl FnMut(&mut View, &[u8]) -> Result<Vec<u8>, Halt> + Send + 'static,
     ) -> Result<Vec<u8>, Error> {
         let once = move |shard: &mut View, key: &[u8]| {
             shard.once(shard.key(key), id, |shard| work(shard, key))

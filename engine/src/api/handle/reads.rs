@@ -17,6 +17,7 @@ use crate::api::plugin::ApiState;
 use crate::api::value::ValueGuard;
 use crate::clock::wall_time;
 use gridkv_core::shard::View;
+use gridkv_core::wait::Halt;
 
 impl Handle {
     /// Returns the value of `key`.
@@ -139,7 +140,7 @@ impl Handle {
         &self,
         key: impl AsRef<[u8]>,
         extract: impl Fn(Option<&Record<'_>>) -> T,
-        on_core: fn(&mut View, &[u8]) -> Result<T, Error>,
+        on_core: fn(&mut View, &[u8]) -> Result<T, Halt>,
     ) -> Result<T, Error> {
         match self.read_shared(key.as_ref(), extract) {
             Some(value) => Ok(value),

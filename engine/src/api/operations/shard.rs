@@ -10,6 +10,7 @@ use gridkv_core::commands::embedded::strings::{StringRead, StringWrite};
 use gridkv_core::commands::embedded::{Call, Current, EntryId, Update};
 use gridkv_core::error::Error;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View};
+use gridkv_core::wait::Halt;
 use gridkv_storage::Stats;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 
@@ -40,7 +41,9 @@ impl Store for InShard<'_> {
 
     fn request<T>(&self, request: Request, convert: Convert<T>) -> Result<T, Error> {
         match request {
-            Request::Ready(call) => call.run(&mut self.0.borrow_mut().0).and_then(convert),
+            Request::Ready(call) => {
+                call.run(&mut self.0.borrow_mut().0).map_err(Halt::into_error).and_then(convert)
+            }
             Request::InKeyspace(..) => Err(Error::OnCore),
             Request::Invalid(error) => Err(error),
         }
@@ -54,9 +57,9 @@ enum Exit<E> {
     Store(Error),
 }
 
-impl<E> From<Error> for Exit<E> {
-    fn from(error: Error) -> Self {
-        Self::Store(error)
+impl<E> From<Halt> for Exit<E> {
+    fn from(halt: Halt) -> Self {
+        Self::Store(halt.into_error())
     }
 }
 
@@ -140,44 +143,44 @@ impl Shard {
         keys: &[&[u8]],
         visit: impl FnMut(usize, Option<&[u8]>),
     ) -> Result<(), Error> {
-        self.0.get_many(keys, visit)
+        self.0.get_many(keys, visit).map_err(Halt::into_error)
     }
 
     /// Returns the value of `key`, borrowed from the store.
     #[inline]
     pub fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
-        self.0.get(key.as_ref())
+        self.0.get(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Like [`Shard::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to numeric
     /// slices require. In-memory values of 512 bytes or more are not copied.
     #[inline]
     pub fn get_aligned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
-        self.0.get_aligned(key.as_ref())
+        self.0.get_aligned(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Returns the value of `key` with its version.
     #[inline]
     pub fn get_versioned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        self.0.get_versioned(key.as_ref())
+        self.0.get_versioned(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Returns true if `key` exists.
     #[inline]
     pub fn exists(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.0.exists(key.as_ref())
+        self.0.exists(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Returns the expiry of `key`: `None` if the key is absent, and `Some(None)` if it never expires.
     #[inline]
     pub fn expires_at(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Option<WallTime>>, Error> {
-        self.0.expires_at(key.as_ref())
+        self.0.expires_at(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Sets `key` to a value that does not expire.
     #[inline]
     pub fn set(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.0.set(key.as_ref(), value.as_ref())
+        self.0.set(key.as_ref(), value.as_ref()).map_err(Halt::into_error)
     }
 
     /// Sets `key` to a value if the condition in `options` holds.
@@ -188,13 +191,13 @@ impl Shard {
         value: impl AsRef<[u8]>,
         options: SetOptions,
     ) -> Result<SetOutcome, Error> {
-        self.0.set_with(key.as_ref(), value.as_ref(), &options)
+        self.0.set_with(key.as_ref(), value.as_ref(), &options).map_err(Halt::into_error)
     }
 
     /// Deletes `key`, of any type. Returns true if it existed.
     #[inline]
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.0.delete(key.as_ref())
+        self.0.delete(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Deletes `key` if its value still has `version`. Returns true if it was deleted.
@@ -204,19 +207,19 @@ impl Shard {
         key: impl AsRef<[u8]>,
         version: Version,
     ) -> Result<bool, Error> {
-        self.0.compare_and_delete(key.as_ref(), version)
+        self.0.compare_and_delete(key.as_ref(), version).map_err(Halt::into_error)
     }
 
     /// Deletes `key` and returns its value.
     #[inline]
     pub fn take(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        self.0.take(key.as_ref())
+        self.0.take(key.as_ref()).map_err(Halt::into_error)
     }
 
     /// Sets or removes the expiry of `key`, of any type. Returns true if the key exists.
     #[inline]
     pub fn expire(&mut self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
-        self.0.expire(key.as_ref(), expiry)
+        self.0.expire(key.as_ref(), expiry).map_err(Halt::into_error)
     }
 
     /// Appends to the value of `key`, keeping its expiry. Returns the new length in bytes.
@@ -226,13 +229,13 @@ impl Shard {
         key: impl AsRef<[u8]>,
         suffix: impl AsRef<[u8]>,
     ) -> Result<usize, Error> {
-        self.0.append(key.as_ref(), suffix.as_ref())
+        self.0.append(key.as_ref(), suffix.as_ref()).map_err(Halt::into_error)
     }
 
     /// Adds `delta` to the decimal integer at `key` and returns the sum. A missing key counts as 0.
     #[inline]
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        self.0.increment(key.as_ref(), delta)
+        self.0.increment(key.as_ref(), delta).map_err(Halt::into_error)
     }
 
     /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None` deletes
@@ -243,7 +246,7 @@ impl Shard {
         key: impl AsRef<[u8]>,
         change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
     ) -> Result<T, Error> {
-        self.0.update(key.as_ref(), change)
+        self.0.update(key.as_ref(), change).map_err(Halt::into_error)
     }
 
     /// Like [`Shard::update`], but `change` also receives the current time and chooses the expiry. An
@@ -254,7 +257,7 @@ impl Shard {
         key: impl AsRef<[u8]>,
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T, Error> {
-        self.0.update_with(key.as_ref(), change)
+        self.0.update_with(key.as_ref(), change).map_err(Halt::into_error)
     }
 
     /// Like [`Handle::compare_and_set`](crate::Handle::compare_and_set).
@@ -286,6 +289,6 @@ impl Shard {
     }
 
     fn call<T: FromOutput>(&mut self, call: &Call) -> Result<T, Error> {
-        call.run(&mut self.0).and_then(T::from_output)
+        call.run(&mut self.0).map_err(Halt::into_error).and_then(T::from_output)
     }
 }

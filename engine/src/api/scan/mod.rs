@@ -17,6 +17,7 @@ use gridkv_core::exec::job;
 use gridkv_core::exec::job::JobResult;
 use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
 use gridkv_core::shard::Shards;
+use gridkv_core::wait::Halt;
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
@@ -274,7 +275,7 @@ async fn step_by_token(handle: &Handle, from: Token, range: KeyRange) -> StepRes
 async fn start_step<T: Send + 'static>(
     handle: &Handle,
     core: usize,
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
 ) -> Result<JobResult<T>, Error> {
     let (job, receiver) = job::scan_step(work);
     handle.caller().post(core, Message::Job(job)).await?;
@@ -296,7 +297,7 @@ pub(crate) async fn step_local(
 pub(crate) async fn step_at<T: Send + 'static>(
     handle: &Handle,
     from: Token,
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    work: impl FnMut(&mut Shards) -> Result<T, Halt> + Send + 'static,
 ) -> Result<T, Error> {
     let receiver = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.caller().wait_for(receiver).await?

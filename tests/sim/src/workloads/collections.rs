@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::ClientSlot;
-use gridkv_core::error::Error;
 use gridkv_core::root::Kind;
 use gridkv_core::shard::View;
 use gridkv_core::types::btree::open::{
     collection_kind, read_collection, replace_collection, update_collection,
 };
 use gridkv_core::types::btree::{Collection, Direction};
+use gridkv_core::wait::Halt;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The tag of all calls on the collection.
@@ -27,7 +27,7 @@ pub(crate) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Runs the operation that `seed` selects.
-pub(crate) fn run(view: &mut View, seed: u64) -> Result<(), Error> {
+pub(crate) fn run(view: &mut View, seed: u64) -> Result<(), Halt> {
     let (key, rng) = (view.key(&KEY), &mut Rng::with_seed(seed));
     match rng.u8(..20) {
         0 => view.delete(&KEY).map(drop),
@@ -44,7 +44,7 @@ fn checksum(list: &Collection<'_>) -> u64 {
     list.meta().try_into().map_or(0, u64::from_le_bytes)
 }
 
-fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Error> {
+fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Halt> {
     let (mut sum, rank) = (checksum(list), rng.u64(..30));
     // A change of one byte is logged and replicated as a delta.
     if let Some((_, old @ [_, ..])) = list.at(0, rank)? {
@@ -78,7 +78,7 @@ fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Error> {
     Ok(())
 }
 
-fn audit(list: &mut Collection<'_>) -> Result<(), Error> {
+fn audit(list: &mut Collection<'_>) -> Result<(), Halt> {
     let mut sum = checksum(list);
     list.visit(0, 0..u64::MAX, Direction::Forward, |_, value| {
         sum ^= xxh3_64(value);

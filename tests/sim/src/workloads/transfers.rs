@@ -11,6 +11,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::View;
+use gridkv_core::wait::Halt;
 
 use crate::workloads::collections;
 use crate::world::World;
@@ -35,7 +36,7 @@ pub(crate) fn parse_balance(value: Option<&[u8]>) -> i64 {
 }
 
 /// Moves one unit between two accounts.
-pub(crate) fn transfer(view: &mut View, accounts: [usize; 2]) -> Result<(), Error> {
+pub(crate) fn transfer(view: &mut View, accounts: [usize; 2]) -> Result<(), Halt> {
     view.transaction(|view| {
         for (key, amount) in accounts.map(account).iter().zip([-1, 1]) {
             if view.increment(key, amount)? == 0 {
@@ -47,7 +48,7 @@ pub(crate) fn transfer(view: &mut View, accounts: [usize; 2]) -> Result<(), Erro
 }
 
 /// Returns all balances, separated by spaces.
-pub(crate) fn audit(view: &mut View) -> Result<Vec<u8>, Error> {
+pub(crate) fn audit(view: &mut View) -> Result<Vec<u8>, Halt> {
     let balance = |number| view.get(&account(number)).map(|it| parse_balance(it).to_string());
     gridkv_core::error::try_map_all(0..ACCOUNT_COUNT, balance).map(|all| all.join(" ").into_bytes())
 }

@@ -25,6 +25,7 @@ use gridkv_core::replication::{Replication, ReplicationOutput, ReplicationSetup}
 use gridkv_core::reply_to::{LinkId, PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, Layout, SetOptions, Shard, ShardOptions, Shards};
+use gridkv_core::wait::Halt;
 use gridkv_storage::{Durability, Storage};
 
 use crate::options::{Backend, Options};
@@ -436,7 +437,7 @@ struct SimulatedCall {
     token: Token,
     call: Call,
     level: Level,
-    result: Option<Result<Option<Vec<u8>>, Error>>,
+    result: Option<Result<Option<Vec<u8>>, Halt>>,
     version: Version,
     completions: Completions,
 }
@@ -502,7 +503,9 @@ impl Job for SimulatedCall {
 
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let Self { tag, call, result: found, version, completions, .. } = *self;
-        let found = outcome.and_then(|()| found.expect("a successful job has run"));
+        let found = outcome.and_then(|()| {
+            found.expect("a successful job has run").map_err(Halt::into_final_error)
+        });
         let result = found.map(|found| match call {
             Call::Get | Call::Audit => CallResult::Found(version, found),
             Call::Set { .. } | Call::Transfer(_) | Call::Collection(_) => {

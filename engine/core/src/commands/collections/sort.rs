@@ -11,6 +11,7 @@ use crate::shard::view::task_reads::Usage;
 use crate::types::btree::open::collection_kind;
 use crate::types::hash::read_field;
 use crate::types::{List, Members, SortedSet, window};
+use crate::wait::Halt;
 
 /// The number of elements whose patterns are fetched together.
 const READ_AHEAD_COUNT: usize = 1_024;
@@ -136,7 +137,7 @@ fn look_up(
         scope.view.read_ahead_keys(keys.map(|key| (&key[..], Usage::Access)))?;
         for source in sources {
             let value = match scope.view.run_paced(|view| source.read(view)) {
-                Err(Error::WrongType) => None,
+                Err(Halt::Error(Error::WrongType)) => None,
                 value => value?,
             };
             value.iter().try_for_each(|value| quota.charge(value))?;

@@ -28,12 +28,14 @@ use crate::account::Quota;
 use crate::error::{Error, Result};
 use crate::types::btree::Direction;
 use crate::types::window;
+use crate::wait::Halt;
 
 /// The arguments that follow the key.
 type Args<'a> = &'a [&'a [u8]];
 
 /// Only a malformed call of another node can have the wrong number of arguments.
-const MALFORMED: Error = Error::InvalidArgument("the call has the wrong number of arguments");
+const MALFORMED: Halt =
+    Halt::Error(Error::InvalidArgument("the call has the wrong number of arguments"));
 
 fn exactly<const N: usize>(args: Args<'_>) -> Result<[&[u8]; N]> {
     args.try_into().map_err(|_| MALFORMED)

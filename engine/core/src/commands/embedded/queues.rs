@@ -29,6 +29,7 @@ use crate::error::{Error, Result};
 use crate::exec::parse_number;
 use crate::shard::{Key, View};
 use crate::types::{Cut, EntryFields, Group, SortedSet, Stream, StreamId, span};
+use crate::wait::Halt;
 
 const GROUP: &[u8] = b"queue";
 const PAYLOAD: &[u8] = b"payload";
@@ -170,14 +171,14 @@ impl QueueOperation {
                 })
             }
             Self::Acknowledge(it) if it != Receipt::new(jobs, it.id, it.deliveries) => {
-                Err(Error::InvalidArgument("the receipt is from another queue"))
+                Err(Error::InvalidArgument("the receipt is from another queue").into())
             }
             Self::Acknowledge(receipt) => view.transaction(|view| {
                 SortedSet::update(view, schedule, |set| set.remove(&receipt.member()))?;
                 Stream::update(view, jobs, |it| it.delete(receipt.id.into())).map(Into::into)
             }),
             Self::Count => {
-                let total = Stream::read(view, jobs, |it| Ok::<_, Error>(it.len()))?;
+                let total = Stream::read(view, jobs, |it| Ok::<_, Halt>(it.len()))?;
                 let scheduled = SortedSet::read(view, schedule, |set| {
                     set.count_before(Cut::AfterScore(score(now))).map(|due| span(&(due..set.len())))
                 })?;
@@ -190,7 +191,7 @@ impl QueueOperation {
 /// Moves the mark to the start if jobs have left the line but the schedule is empty, which means that
 /// it has been evicted or deleted.
 fn reset_if_unscheduled(view: &mut View, jobs: Key<'_>, schedule: Key<'_>) -> Result<()> {
-    if SortedSet::read(view, schedule, |set| Ok::<_, Error>(set.len() > 0))? {
+    if SortedSet::read(view, schedule, |set| Ok::<_, Halt>(set.len() > 0))? {
         return Ok(());
     }
     Stream::update(view, jobs, |stream| {

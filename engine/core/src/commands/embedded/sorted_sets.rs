@@ -54,7 +54,11 @@ pub enum SortedSetWrite {
 }
 
 fn check_score(score: f64) -> Result<f64> {
-    if score.is_nan() { Err(Error::InvalidArgument("a score cannot be NaN")) } else { Ok(score) }
+    if score.is_nan() {
+        Err(Error::InvalidArgument("a score cannot be NaN").into())
+    } else {
+        Ok(score)
+    }
 }
 
 fn score_ranks(set: &mut SortedSet<'_, '_>, (start, end): Scores) -> Result<Range<u64>> {

@@ -104,7 +104,7 @@ pub(super) fn add(
     time: WallTime,
 ) -> Result<EntryId> {
     if pairs(fields)?.is_empty() {
-        return Err(Error::InvalidArgument("a stream entry needs a field"));
+        return Err(Error::InvalidArgument("a stream entry needs a field").into());
     }
     let next = stream.state()?.last_id.next().ok_or(Error::Overflow)?;
     let id = next.max(StreamId::new(time.as_millis(), 0));
@@ -112,7 +112,9 @@ pub(super) fn add(
 }
 
 fn group(stream: &mut Stream<'_, '_>, name: &[u8]) -> Result<Group> {
-    stream.group(name)?.ok_or(Error::InvalidArgument("the stream has no such consumer group"))
+    stream
+        .group(name)?
+        .ok_or(Error::InvalidArgument("the stream has no such consumer group").into())
 }
 
 impl StreamRead {

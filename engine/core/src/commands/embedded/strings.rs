@@ -7,10 +7,11 @@ use gridkv_storage::{Durability, Record};
 
 use super::output::VersionParts;
 use super::{Args, Output, exactly};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Condition, Expiry, Key, SetOptions, SetOutcome, Versioned, View};
 use crate::types::set_expiry;
+use crate::wait::Halt;
 
 /// A read of a string, or of a key of any type.
 #[derive(Clone, Debug, PartialEq)]
@@ -230,7 +231,7 @@ impl View {
         if self.is_task() {
             self.read_ahead_keys(keys.iter().map(|key| (*key, Usage::Access)))?;
         }
-        let mut must_wait = false;
+        let mut awaited = None;
         for (batch, keys) in keys.chunks(BATCH).enumerate() {
             let mut tokens = [Token::MIN; BATCH];
             for (token, key) in tokens.iter_mut().zip(keys) {
@@ -244,12 +245,12 @@ impl View {
                 match self.read_if_string(Key { bytes, token: *token }) {
                     Ok(found) => visit(batch * BATCH + index, found.map(|record| record.value)),
                     // Continue, so that all missing values are read concurrently.
-                    Err(Error::Busy) => must_wait = true,
+                    Err(Halt::Wait(wait)) => awaited = Some(wait),
                     Err(error) => return Err(error),
                 }
             }
         }
-        if must_wait { Err(Error::Busy) } else { Ok(()) }
+        awaited.map_or(Ok(()), |wait| Err(wait.into()))
     }
 
     /// Returns the value of `key` with its version.
@@ -267,7 +268,7 @@ impl View {
     /// # Errors
     ///
     /// [`Error::WrongShard`], [`Error::OutOfMemory`], [`Error::KeyTooLarge`],
-    /// [`Error::ReservedKey`], [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also
+    /// [`Error::ReservedKey`], [`Error::ValueTooLarge`], [`Halt::Wait`]; with a store on disk also
     /// [`Error::Read`], [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
     #[inline]
     pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
@@ -316,7 +317,7 @@ impl View {
     ///
     /// # Errors
     ///
-    /// [`Error::WrongShard`]; with a store on disk also [`Error::Busy`], [`Error::DiskFull`],
+    /// [`Error::WrongShard`]; with a store on disk also [`Halt::Wait`], [`Error::DiskFull`],
     /// [`Error::LogFailed`]. The key is unchanged.
     pub fn delete(&mut self, key: &[u8]) -> Result<bool> {
         let key = self.checked_key(key)?;

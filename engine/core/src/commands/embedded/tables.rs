@@ -14,6 +14,7 @@ use super::{Args, End, MALFORMED, Output, exactly};
 use crate::error::{Error, Result};
 use crate::types::btree::Direction;
 use crate::types::{SortedSet, span, window};
+use crate::wait::Halt;
 
 /// A page of a range ends with the entry that takes it above this size.
 const PAGE_BYTES_MAX: usize = 256 << 10;
@@ -91,11 +92,11 @@ fn find(set: &mut SortedSet<'_, '_>, prefix: &[u8]) -> Result<Option<Vec<u8>>> {
 /// Why a visit of members has ended early.
 enum Stop {
     PageFull,
-    Failed(Error),
+    Failed(Halt),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Self {
+impl From<Halt> for Stop {
+    fn from(error: Halt) -> Self {
         Self::Failed(error)
     }
 }
@@ -105,7 +106,7 @@ fn page(set: &mut SortedSet<'_, '_>, ranks: Range<u64>, from: End, count: u64) -
     let visited =
         set.for_each(window(ranks.clone(), from.into(), 0, count), from.into(), |member, _| {
             // A client may have added any member to the sorted set.
-            let (key, value) = read_terminated(member).ok_or(Error::WrongType)?;
+            let (key, value) = read_terminated(member).ok_or(Halt::Error(Error::WrongType))?;
             strings.extend([key, value.to_vec()]);
             bytes += member.len();
             if bytes > PAGE_BYTES_MAX { Err(Stop::PageFull) } else { Ok(()) }

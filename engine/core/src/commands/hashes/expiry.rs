@@ -8,13 +8,13 @@ use smallvec::SmallVec;
 use super::{ReplyBudget, Result, live_count, reply_with_fields};
 use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
-use crate::error::Error;
 use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::Expiry;
 use crate::types::hash::large::Selection;
 use crate::types::hash::{Edit, Field, edit_hash, read_hash};
+use crate::wait::Wait;
 
 type Args<'w> = &'w [&'w [u8]];
 
@@ -157,7 +157,7 @@ fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -
     let mut is_late = false;
     let result = update_each_field(call, names, |reply, field| {
         let written = budget.write_value(reply, field);
-        is_late = written == Err(Error::Busy.into());
+        is_late = written == Err(Wait::Yield.into());
         written.map(|()| expiry)
     });
     if is_late { Err(call.view.suspend().into()) } else { result }

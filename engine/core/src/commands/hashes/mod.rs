@@ -19,6 +19,7 @@ use crate::types::hash::large::{POSITION_END, Selection, Summary, position};
 use crate::types::hash::{
     Edit, Field, Fields, edit_hash, increment_field, read_field, read_hash, visit_hash,
 };
+use crate::wait::{Halt, Wait};
 
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;
@@ -45,7 +46,7 @@ fn reply_with_fields(
     let result = read_hash(call.view, call.key, selection, |fields, summary| {
         reply(&mut call.reply, fields, now, summary)
     })?;
-    if result == Err(Error::Busy.into()) {
+    if result == Err(Wait::Yield.into()) {
         call.view.suspend();
     }
     call.view.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
@@ -53,7 +54,7 @@ fn reply_with_fields(
 }
 
 /// The memory and the time that remain for a reply that can repeat fields. If the time runs out,
-/// the command fails with [`Error::Busy`] and is suspended.
+/// the command returns [`Halt::Wait`] and is suspended.
 #[derive(Clone)]
 struct ReplyBudget {
     quota: Quota,
@@ -67,7 +68,7 @@ impl ReplyBudget {
 
     fn charge(&mut self, bytes: usize) -> Result {
         self.quota.charge_count(bytes.div_ceil(32) as u64 + 1)?;
-        self.work_left = self.work_left.checked_sub(bytes + FIELD_WORK).ok_or(Error::Busy)?;
+        self.work_left = self.work_left.checked_sub(bytes + FIELD_WORK).ok_or(Wait::Yield)?;
         if bytes > 8 << 10 {
             pause();
         } else {
@@ -196,7 +197,9 @@ pub(super) fn values(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HINCRBY key field increment`
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     match increment_field(call.view, call.key, call.args[2], integer(call.args[3])?) {
-        Err(Error::NotAnInteger) => return Err(Failure::text("ERR hash value is not an integer")),
+        Err(Halt::Error(Error::NotAnInteger)) => {
+            return Err(Failure::text("ERR hash value is not an integer"));
+        }
         sum => call.reply.integer(sum?),
     }
     Ok(())

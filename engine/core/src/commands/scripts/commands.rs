@@ -9,7 +9,6 @@ use crate::commands::databases::{is_anchor, parse_database, qualify};
 use crate::commands::table::lookup;
 use crate::commands::wait::WaitRequest;
 use crate::commands::{listing, monitor};
-use crate::error::Error;
 use crate::exec::job::Access;
 use crate::exec::scope::{TxnScope, run_request};
 use crate::exec::transaction::Args;
@@ -19,6 +18,7 @@ use crate::program::Program;
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::Role;
+use crate::wait::Wait;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
 const LINEAR_SEARCH_MAX: usize = 32;
@@ -38,7 +38,7 @@ pub(super) fn run(
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result =
         lua::run(script, [&names, arguments], &budget, link.as_ref(), &mut commands, reply);
-    if result == Err(Error::Busy.into()) {
+    if result == Err(Wait::Yield.into()) {
         commands.scope.view.suspend();
     }
     result?

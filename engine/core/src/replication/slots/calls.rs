@@ -124,7 +124,7 @@ impl SlotRequest {
         shards: &mut Shards,
         CommandResult { version, outcome }: CommandResult<'_>,
         is_slot_reserved: &mut bool,
-    ) -> Option<Result<Version>> {
+    ) -> Option<Result<Version, Error>> {
         let is_conditional = !self.conditional.is_empty();
         let mut long_reply = std::mem::take(&mut self.reply_start);
         let (new_part, bytes) = match outcome {
@@ -216,7 +216,7 @@ impl SlotRequest {
         shards: &mut Shards,
         is_reserved: bool,
         records: Records<'_>,
-    ) -> Option<Result<Version>> {
+    ) -> Option<Result<Version, Error>> {
         if !is_reserved {
             self.request_reservation();
             return None;
@@ -238,7 +238,7 @@ impl SlotRequest {
         None
     }
 
-    fn take_outcome(&mut self, version: Version) -> Result<Version> {
+    fn take_outcome(&mut self, version: Version) -> Result<Version, Error> {
         self.local_result.take().and_then(Result::err).map_or(Ok(version), |error| Err(*error))
     }
 
@@ -298,7 +298,7 @@ impl SlotRequest {
                 self.remote =
                     Some(Box::new(RemoteTask { task, reads, is_paused, idle_count, postponed }));
             }
-            Err(error) => self.local_result = Some(Err(Box::new(error))),
+            Err(halt) => self.local_result = Some(Err(Box::new(halt.into_final_error()))),
         }
         self.task_count = self.task_count.saturating_add(1);
         true
@@ -322,7 +322,8 @@ impl SlotRequest {
                 Step::Done(output) => {
                     let made = output.iter().flat_map(|it| &it.writes);
                     pack_all(&mut writes, made.map(|it| it.mutation(Version::MAX)));
-                    self.local_result = output.err().map(|error| Err(Box::new(error)));
+                    self.local_result =
+                        output.err().map(|halt| Err(Box::new(halt.into_final_error())));
                     reads = remote.reads;
                 }
                 Step::Waiting | Step::Paused | Step::Starved => {

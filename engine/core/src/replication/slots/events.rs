@@ -28,7 +28,7 @@ use crate::account::WorkBudget;
 use crate::replication::{PeerShard, Replication, ReplicationOutput};
 use crate::reply_to::LinkId;
 use crate::shard::Shards;
-use crate::wait::{DurablePoint, HoldState, Wait};
+use crate::wait::{DurablePoint, HoldState, ShardTicket};
 
 /// The number of slots whose state and records are prefetched together.
 const PREFETCH_COUNT: usize = 16;
@@ -381,7 +381,7 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        wait: Wait,
+        wait: ShardTicket,
         has_failed: bool,
     ) -> bool {
         let Some(slot) = self.hosts.waits.remove(&wait) else { return false };

@@ -22,6 +22,7 @@ use crate::resp::failure::Failure;
 use crate::root::Paging;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Shards, View};
+use crate::wait::{Halt, Wait};
 
 impl SlotHost<'_> {
     /// Runs a command, and keeps or undoes its writes. Returns the version that it has read or
@@ -69,7 +70,7 @@ impl SlotHost<'_> {
         self.lookups.hit_count += hit_count;
         self.lookups.miss_count += miss_count;
         let ran = if view.batch.has_written() { Ran::Wrote } else { Ran::Read };
-        (ran, checked.map(|()| view.batch.result_version()))
+        (ran, checked.map(|()| view.batch.result_version()).map_err(Halt::from))
     }
 
     pub(super) fn execute_local(&mut self, request: &mut SlotRequest, step: Step) -> Ran {
@@ -82,7 +83,8 @@ impl SlotHost<'_> {
         if ran == Ran::Waiting {
             request.discard_reply();
         }
-        *local_result = (ran != Ran::Waiting).then(|| result.map_err(Box::new));
+        *local_result =
+            (ran != Ran::Waiting).then(|| result.map_err(|halt| Box::new(halt.into_final_error())));
         ran
     }
 
@@ -99,7 +101,7 @@ impl SlotHost<'_> {
         step: Step,
         reply: &'r mut Vec<u8>,
     ) -> (Ran, CommandResult<'r>) {
-        let (token, mut outcome) = (self.slot.first(), Err(Error::Busy));
+        let (token, mut outcome) = (self.slot.first(), Err(Wait::Yield.into()));
         let (ran, version) = self.run_command(step, attempt, |shards, attempt| {
             outcome = match command {
                 Command::Client { is_resp3, args, .. } => {
@@ -123,7 +125,7 @@ impl SlotHost<'_> {
         let result = version.and_then(|version| Ok((version, outcome?)));
         let (version, outcome) = result.unwrap_or_else(|error| {
             if ran != Ran::Waiting {
-                *reply = Failure::Store(error).to_string().into_bytes();
+                *reply = Failure::from(error).to_string().into_bytes();
             }
             (Version::ZERO, CommandOutcome::Failed(&[]))
         });
@@ -151,17 +153,19 @@ fn run_client<'a>(
 ) -> Result<CommandOutcome<'static>> {
     let args: Option<SmallVec<[&[u8]; 8]>> = args.iter().map(|it| it.resolve(commands)).collect();
     let Some([name, args @ ..]) = args.as_deref() else {
-        return Err(Error::InvalidArgument("the forwarded command is malformed"));
+        return Err(Error::InvalidArgument("the forwarded command is malformed").into());
     };
     // The name may have the form `container|subcommand`.
     let separator = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
     let command = resolve(&name[..separator], || name.get(separator + 1..));
     let Some(command) = command.filter(|it| it.can_be_forwarded(args.len())) else {
-        return Err(Error::InvalidArgument("the leader of the slot does not know the command"));
+        return Err(
+            Error::InvalidArgument("the leader of the slot does not know the command").into()
+        );
     };
     let token = shards.token_key().token(args[command.part_key_index()]);
     if !shards.owns(token) || !shards.by_token(token).is_in_batch() {
-        return Err(Error::WrongShard);
+        return Err(Error::WrongShard.into());
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
     Ok(match (KeyRequest { command, token, args, buffer, protocol }).run(shards, attempt, reply) {
@@ -196,7 +200,7 @@ impl Conditional<'_> {
             let mut work = LargeConditional(self, view.batch.version().timestamp);
             match attempt.run(shards, self.token, &mut work, reply)? {
                 PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),
-                PartOutcome::Wait => return Err(Error::Busy),
+                PartOutcome::Wait => return Err(Wait::Yield.into()),
                 // The current records are needed.
                 _ => {}
             }

@@ -25,7 +25,7 @@ use crate::exec::attempt::Attempt;
 use crate::exec::job::Access;
 use crate::shard::Role;
 use crate::shard::view::write_set::WriteSet;
-use crate::wait::Wait;
+use crate::wait::ShardTicket;
 
 /// A request that runs at the leader of its slot.
 pub(super) struct SlotRequest {
@@ -128,9 +128,9 @@ pub(super) struct HostState {
     /// The working memory of the batches that the slots hold.
     batches: Grant,
     /// The slot that waits for each ticket.
-    waits: BTreeMap<Wait, Instance>,
+    waits: BTreeMap<ShardTicket, Instance>,
     /// Ready tickets, which keep the loaded records in memory while their slot waits for others.
-    tickets: BTreeMap<Instance, Vec<Wait>>,
+    tickets: BTreeMap<Instance, Vec<ShardTicket>>,
     finished: Vec<(SlotRequest, Result<Version, Error>)>,
     /// Buffers.
     due: Vec<Instance>,

@@ -32,6 +32,7 @@ use crate::machine::{Core, CoreOutput, CoreSetup};
 use crate::reply_to::{LinkId, ReplyPosition};
 use crate::resp::Protocol;
 use crate::shard::{Layout, ShardOptions, View};
+use crate::wait::Halt;
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(2),
@@ -503,7 +504,7 @@ fn closures_at_followers_wait_for_records() {
         let sum = move |view: &mut View| {
             counter.fetch_add(1, Ordering::Relaxed);
             let increment = |it| view.increment(format!("{key}{it}").as_bytes(), 1);
-            (0..40).map(increment).sum::<Result<i64, Error>>()
+            (0..40).map(increment).sum::<Result<i64, Halt>>()
         };
         let (key, level) = (tag.clone().into_bytes(), Level::Linearizable);
         let token = trio.cores[follower].shards.token_key().token(&key);

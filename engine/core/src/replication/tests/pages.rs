@@ -4,9 +4,10 @@ use super::*;
 use crate::root::Kind;
 use crate::shard::view::write_set::WriteSet;
 use crate::types::btree::open::{collection_kind, read_collection, replace_collection};
+use crate::wait::Halt;
 
 /// Fills a list with `byte` unless it exists, and returns its first byte.
-fn create_or_read(view: &mut View, key: &[u8], byte: u8) -> Result<u8, Error> {
+fn create_or_read(view: &mut View, key: &[u8], byte: u8) -> Result<u8, Halt> {
     let key = view.key(key);
     if collection_kind(view, key)?.is_some() {
         return read_collection(view, key, Kind::List, |list| Ok(list.at(0, 0)?.unwrap().1[0]));

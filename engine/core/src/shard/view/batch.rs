@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::root::Paging;
 use crate::shard::records::RecordDecoder;
 use crate::shard::{Key, Store};
+use crate::wait::{Halt, Wait};
 
 /// Further missing keys are requested when the command is retried.
 const MISSING_BYTES_MAX: usize = 1 << 20;
@@ -237,7 +238,7 @@ impl BatchAccess {
         }
     }
 
-    /// Requests those of `keys` that are not current. Fails with [`Error::Busy`] if there are any.
+    /// Requests those of `keys` that are not current. Returns [`Halt::Wait`] if there are any.
     /// The search begins at `start`, which it updates, so that repeated calls take linear time in total.
     pub(crate) fn request_all<'k>(
         &mut self,
@@ -256,10 +257,10 @@ impl BatchAccess {
                 }
             }
         }
-        if self.is_active() && self.has_missed { Err(Error::Busy) } else { Ok(()) }
+        if self.is_active() && self.has_missed { Err(Wait::Replicas.into()) } else { Ok(()) }
     }
 
-    /// Fails with [`Error::Busy`] until all keys of the slot are current. Any fetch checks for that.
+    /// Returns [`Halt::Wait`] until all keys of the slot are current. Any fetch checks for that.
     pub(crate) fn request_slot(&mut self) -> Result<()> {
         match (self.slot, &self.current) {
             (None, _) | (_, Current::All) => Ok(()),
@@ -272,10 +273,12 @@ impl BatchAccess {
 
     fn check(&mut self, key: Key<'_>, is_read: bool) -> Result<()> {
         if self.slot != Some(key.token.slot()) {
-            return Err(Error::WrongTag);
+            return Err(Error::WrongTag.into());
         }
         if key.bytes.len() > KEY_BYTES_MAX {
-            return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
+            return Err(
+                Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX }.into()
+            );
         }
         // Even a leader's blind write needs the record, because it must get a higher version.
         let is_blind = !is_read && matches!(self.current, Current::None);
@@ -285,13 +288,13 @@ impl BatchAccess {
         Err(self.request(key))
     }
 
-    fn request(&mut self, key: Key<'_>) -> Error {
+    fn request(&mut self, key: Key<'_>) -> Halt {
         self.has_missed = true;
         self.has_missed_page |= is_hidden(key.bytes);
         if self.missing.len() < MISSING_BYTES_MAX {
             key.bytes.pack(&mut self.missing);
         }
-        Error::Busy
+        Halt::Wait(Wait::Replicas)
     }
 }
 
@@ -334,7 +337,7 @@ impl View {
             self.charge_work(PART_WORK / 4)?;
             let (key, is_read) = (self.key(key), usage < Usage::Version);
             match self.batch.check(key, is_read) {
-                Err(Error::Busy) => result = Err(Error::Busy),
+                Err(Halt::Wait(wait)) => result = Err(wait.into()),
                 Ok(())
                     if is_read
                         && self.store().shard.is_on_disk(key)
@@ -351,14 +354,14 @@ impl View {
     }
 
     /// Makes a leader fetch a missing or outdated page from a quorum, unless that has just failed.
-    pub(crate) fn refetch(&mut self, key: Key<'_>) -> Error {
+    pub(crate) fn refetch(&mut self, key: Key<'_>) -> Halt {
         if !self.is_in_batch() || matches!(self.batch.current, Current::None) {
-            return Error::Corrupt;
+            return Error::Corrupt.into();
         }
         let now = self.now();
         let earlier = self.batch.bad_pages.get(&key.token);
         if matches!(earlier, Some(BadPage::Fetched(at)) if now < *at + REFETCH_DELAY) {
-            return Error::Corrupt;
+            return Error::Corrupt.into();
         }
         self.batch.bad_pages.insert(key.token, BadPage::Requested(now));
         self.batch.request(key)
@@ -390,7 +393,7 @@ impl View {
             self.batch.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
         }
         self.batch.last_read = (version.max(self.batch.last_read.0), None);
-        Ok(self.store().stored_version(key).map_err(|_| Error::Busy)? == version)
+        Ok(self.store().stored_version(key).map_err(|_| Halt::Wait(Wait::Disk))? == version)
     }
 
     /// Returns true if the record of `key` has this version, or no value if there is none, and only

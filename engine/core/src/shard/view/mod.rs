@@ -37,7 +37,7 @@ use super::{Key, Role, Shard, ShardOptions, Store};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
 use crate::pubsub::changed::ChangedKeys;
-use crate::wait::Completed;
+use crate::wait::{Completed, Halt, Wait};
 
 #[expect(clippy::large_enum_variant, reason = "the large one is on the path of every request")]
 enum Source {
@@ -305,7 +305,7 @@ impl View {
         (!self.store().must_retry()).then_some(Completed { result, hold })
     }
 
-    /// Requests the records of `keys` from disk together. Fails with [`Error::Busy`] until all are in
+    /// Requests the records of `keys` from disk together. Returns [`Halt::Wait`] until all are in
     /// memory, and with [`Error::WrongShard`] for a key of another shard.
     pub fn load<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Result<()> {
         let load = |key| {
@@ -320,7 +320,7 @@ impl View {
     pub fn check_in_memory(&mut self, key: &[u8]) -> Result<()> {
         let key = self.checked_key(key)?;
         let shard = &self.store().shard;
-        if shard.has_log && shard.is_on_disk(key) { Err(Error::Busy) } else { Ok(()) }
+        if shard.has_log && shard.is_on_disk(key) { Err(Wait::Disk.into()) } else { Ok(()) }
     }
 
     /// See [`Store::with_blocking_reads`].
@@ -398,7 +398,9 @@ impl View {
     #[inline]
     pub(crate) fn check_tag(&self, key: &[u8]) -> Result<()> {
         match &self.key_scope {
-            KeyScope::Tag(tag) if **tag != *self.token_key.hash_tag(key) => Err(Error::WrongTag),
+            KeyScope::Tag(tag) if **tag != *self.token_key.hash_tag(key) => {
+                Err(Error::WrongTag.into())
+            }
             _ => Ok(()),
         }
     }
@@ -412,7 +414,11 @@ impl View {
 
     /// Returns the error for a key of another shard.
     #[cold]
-    pub(crate) fn on_foreign_key(&mut self) -> Error {
-        if matches!(self.key_scope, KeyScope::Node) { self.suspend() } else { Error::WrongShard }
+    pub(crate) fn on_foreign_key(&mut self) -> Halt {
+        if matches!(self.key_scope, KeyScope::Node) {
+            self.suspend()
+        } else {
+            Error::WrongShard.into()
+        }
     }
 }

@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::{Overlay, View};
 use crate::error::{Error, OnceRefusal, Result};
 use crate::shard::{Key, Role};
+use crate::wait::Halt;
 
 /// Retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.
@@ -77,6 +78,10 @@ impl RequestId {
 }
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
+fn refused(refusal: OnceRefusal) -> Halt {
+    Error::Once(refusal).into()
+}
+
 impl View {
     /// Runs `work` as a transaction and returns its reply, unless the reply of an earlier run is
     /// stored for `key` and `id`. `work` may write any keys in the slot of `key`. Work that writes
@@ -86,7 +91,7 @@ impl View {
     ///
     /// The errors of `work`, [`Error::Once`], and those of [`Self::transaction`]. Nothing is
     /// written on error.
-    pub fn once<E: From<Error>>(
+    pub fn once<E: From<Halt>>(
         &mut self,
         key: Key<'_>,
         id: RequestId,
@@ -95,14 +100,14 @@ impl View {
         let saved_reply_key = hidden::saved_reply_key(key.token.slot(), key.bytes, id.id);
         let saved_reply_key = self.key(&saved_reply_key);
         if let Some(saved_reply) = self.peek(saved_reply_key)?
-            && let Some(reply) = id.stored_reply(saved_reply.value).map_err(Error::Once)?
+            && let Some(reply) = id.stored_reply(saved_reply.value).map_err(refused)?
         {
             return Ok(reply.to_vec());
         }
         self.transaction(|view| {
             let reply = work(view)?;
             if matches!(&view.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
-                let saved_reply = id.saved_reply(&reply).map_err(Error::Once)?;
+                let saved_reply = id.saved_reply(&reply).map_err(refused)?;
                 // The other writes determine whether a full store admits the transaction.
                 view.with_role(Role::Consumer, |it| {
                     it.write_hidden(saved_reply_key, &saved_reply, Some(it.now() + RETENTION))
@@ -163,7 +168,7 @@ mod tests {
                 let failed = view.transaction(|it| {
                     it.set(b"{t}a", b"x").and_then(|()| it.increment(b"{t}a", 1))
                 });
-                Ok::<_, Error>(failed.unwrap_err().to_string().into())
+                Ok::<_, Halt>(failed.unwrap_err().to_string().into())
             })?;
             increment_both(view)?;
             increment_both(view)

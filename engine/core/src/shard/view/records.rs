@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::root::content_version;
 use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use crate::wait::{Halt, Wait};
 
 /// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
@@ -31,7 +32,7 @@ const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 #[inline]
 pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>> {
     let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
-    if is_string { Ok(record) } else { Err(Error::WrongType) }
+    if is_string { Ok(record) } else { Err(Error::WrongType.into()) }
 }
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
@@ -48,7 +49,7 @@ impl View {
     pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
         match self.lookup::<true>(key)? {
             Some(Record { value, value_type: ValueType::String, .. }) => Ok(Some(value)),
-            Some(_) => Err(Error::WrongType),
+            Some(_) => Err(Error::WrongType.into()),
             None => Ok(None),
         }
     }
@@ -132,7 +133,7 @@ impl View {
         }
         let (bytes, token) = (key.bytes.to_vec(), key.token);
         self.query(token, None, move |store| {
-            store.stored_version(Key { bytes: &bytes, token }).map_err(|_| Error::Busy)
+            store.stored_version(Key { bytes: &bytes, token }).map_err(|_| Halt::Wait(Wait::Disk))
         })
     }
 
@@ -193,7 +194,7 @@ impl View {
         };
         let max_bytes = self.value_bytes_max();
         if len > max_bytes {
-            return Err(Error::ValueTooLarge { bytes: len, max_bytes });
+            return Err(Error::ValueTooLarge { bytes: len, max_bytes }.into());
         }
         key.check_writable()?;
         if let Some(Record { value, version, expires_at, .. }) = require_string(self.peek(key)?)? {
@@ -300,11 +301,13 @@ impl View {
     pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<()> {
         key.check_writable()?;
         if key.bytes.len() > KEY_BYTES_MAX {
-            return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
+            return Err(
+                Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX }.into()
+            );
         }
         if value.len() > self.value_bytes_max {
             let max_bytes = self.value_bytes_max;
-            return Err(Error::ValueTooLarge { bytes: value.len(), max_bytes });
+            return Err(Error::ValueTooLarge { bytes: value.len(), max_bytes }.into());
         }
         Ok(())
     }
@@ -330,7 +333,7 @@ impl View {
 
     /// Rewrites a string, keeping its expiry. `change` receives a copy of the value and whether the
     /// key exists. It returns whether to write the copy back, and the caller's result.
-    pub(crate) fn rewrite<T, E: From<Error>>(
+    pub(crate) fn rewrite<T, E: From<Halt>>(
         &mut self,
         key: Key<'_>,
         change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,

@@ -10,8 +10,9 @@ use super::task_reads::{Link, Read, TaskReads, Usage};
 use super::write_set::KeyWrite;
 use super::{Source, TaskLimits, View};
 use crate::coroutine;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::shard::{DRIFT_MAX, Key, Store};
+use crate::wait::Halt;
 
 /// The time slice of an attempt and of a step, in the units of the work budget: about 500 pages.
 pub(crate) const STEP_WORK: usize = 4 << 20;
@@ -45,7 +46,7 @@ impl TimeSlice {
         self.step_work / 4
     }
 
-    /// A call that exceeds the slice fails with [`Error::Busy`].
+    /// A call that exceeds the slice returns [`Halt::Wait`].
     #[inline(always)]
     pub(crate) const fn start(&mut self) {
         self.work_left = self.step_work;
@@ -172,7 +173,7 @@ impl View {
 
     /// Ends an inline attempt, which must be repeated as a task.
     #[cold]
-    pub(crate) fn suspend(&mut self) -> Error {
+    pub(crate) fn suspend(&mut self) -> Halt {
         let store = self.store();
         store.missing.needs_task = true;
         store.pause()
@@ -204,7 +205,7 @@ impl View {
 
     /// Runs one part of a request or transaction, after which its task may pause.
     #[inline]
-    pub(crate) fn run_paced<T, E: From<Error>>(
+    pub(crate) fn run_paced<T, E: From<Halt>>(
         &mut self,
         part: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {

@@ -22,6 +22,7 @@ use crate::coroutine;
 use crate::error::{Error, Result};
 use crate::root::PageKey;
 use crate::shard::{Key, Store};
+use crate::wait::{Halt, Wait};
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;
@@ -176,7 +177,7 @@ fn value_bytes(found: &Found) -> usize {
     found.iter().flatten().map(|it| it.value.len()).sum()
 }
 
-/// The work of a [`Query`]. It is repeated after [`Error::Busy`].
+/// The work of a [`Query`]. It is repeated after [`Halt::Wait`].
 pub(crate) type QueryWork = Box<dyn FnMut(&mut Store) -> Result<()> + Send>;
 
 /// A question about a store that no copy of a record answers.
@@ -224,7 +225,7 @@ impl Link {
     /// Pauses the task. Fails if it has been cancelled meanwhile.
     pub(super) fn pause(&self) -> Result<()> {
         coroutine::pause();
-        if self.is_cancelled.get() { Err(Error::Closed) } else { Ok(()) }
+        if self.is_cancelled.get() { Err(Error::Closed.into()) } else { Ok(()) }
     }
 
     /// Pauses the task until its driver has run `work`.
@@ -243,7 +244,7 @@ impl Link {
         });
         self.exchange.borrow_mut().query = Some(Query { token, frozen_through, work });
         coroutine::pause();
-        receiver.try_recv().map_err(|_| Error::Closed)
+        receiver.try_recv().map_err(|_| Error::Closed.into())
     }
 }
 
@@ -264,7 +265,7 @@ pub(crate) struct TaskReads {
     value_bytes_max: usize,
     generation_bytes: usize,
     older_generation_bytes: usize,
-    /// If set, collects the reads that have no copy. They fail with [`Error::Busy`].
+    /// If set, collects the reads that have no copy. They return [`Halt::Wait`].
     deferred: Option<Vec<Read>>,
 }
 
@@ -300,13 +301,13 @@ impl TaskReads {
         if !self.has_copy(key.bytes, usage) {
             if let Some(deferred) = &mut self.deferred {
                 deferred.push(Read::new(key, usage));
-                return Err(Error::Busy);
+                return Err(Wait::Disk.into());
             }
             self.fetch(vec![Read::new(key, usage)]);
         }
         // A cancelled task gets no copy.
         let found = self.find(key.bytes, usage).ok_or(Error::Closed)?;
-        let copy = found.as_ref().map_err(Error::clone)?.as_ref();
+        let copy = found.as_ref().map_err(Halt::clone)?.as_ref();
         Ok(copy.map(|&OwnedRecord { ref value, value_type, version, expires_at }| Record {
             value,
             value_type,
@@ -399,7 +400,7 @@ impl TaskReads {
                 && later.as_ref().is_none_or(|it| it.version != earlier.version)
             {
                 self.link.exchange.borrow_mut().is_stale = true;
-                copy.found = Err(Error::Closed);
+                copy.found = Err(Error::Closed.into());
             }
         } else {
             self.link.key_bytes.update(|bytes| bytes + key_bytes);

@@ -26,6 +26,7 @@ use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
 use crate::root::{is_maintained, set_content_version};
 use crate::shard::{Key, Role};
+use crate::wait::Halt;
 
 /// A transaction may always hold this many bytes of values.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
@@ -188,7 +189,7 @@ impl WriteSet {
 
     /// Fails if a write has exceeded the memory bound.
     pub(crate) fn check(&self) -> Result<()> {
-        self.error.clone().map_or(Ok(()), Err)
+        self.error.clone().map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Removes and returns the writes, in the order in which they were made.
@@ -355,7 +356,8 @@ impl WriteSet {
         let freed = if must_save { 0 } else { existing.map_or(0, Entry::bytes) };
         let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
         if bytes > self.bytes {
-            check(bytes).inspect_err(|error| self.error = Some(error.clone()))?;
+            check(bytes)
+                .inspect_err(|error| self.error = Some(error.clone().into_final_error()))?;
         }
         working_memory::charge(MemoryUse::Writes, bytes + size_of_val(&self.entries[..]));
         self.bytes = bytes;
@@ -441,7 +443,7 @@ impl View {
     pub(crate) fn check_transaction_bytes(&self, bytes: usize) -> Result<()> {
         let bytes = bytes.saturating_add(self.task().map_or(0, |it| it.reads.link.key_bytes.get()));
         let max_bytes = self.request_bytes_max();
-        if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }) }
+        if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }.into()) }
     }
 
     /// Adds a write to the open write set.
@@ -503,7 +505,7 @@ impl View {
     }
 
     /// Like [`Self::check_write_set`], for a caller that then undoes the writes of the transaction.
-    pub(crate) fn take_write_set_error(&mut self) -> Result<()> {
+    pub(crate) fn take_write_set_error(&mut self) -> Result<(), Error> {
         match &mut self.overlay {
             Some(Overlay::WriteSet(writes)) => writes.error.take().map_or(Ok(()), Err),
             _ => Ok(()),
@@ -533,7 +535,7 @@ impl View {
     ///
     /// The errors of `work`. Its writes can fail with the errors of [`Self::set`],
     /// [`Error::RequestMemory`] and [`Error::TransactionTooLarge`].
-    pub fn transaction<T, E: From<Error>>(
+    pub fn transaction<T, E: From<Halt>>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {

@@ -43,6 +43,7 @@ use self::visit::within;
 use crate::account::Quota;
 use crate::error::{Error, Result, try_map_all};
 pub use crate::root::{Kind, type_name};
+use crate::wait::Halt;
 
 /// The number of trees in a collection.
 pub const TREE_COUNT: usize = 3;
@@ -63,7 +64,7 @@ pub(crate) const PRELOAD_KEY_COUNT: usize = 1_024;
 ///
 /// # Errors
 ///
-/// [`Error::Busy`] if a page must be fetched first, [`Error::Corrupt`], [`Error::Read`], and
+/// [`Halt::Wait`] if a page must be fetched first, [`Error::Corrupt`], [`Error::Read`], and
 /// [`Error::ValueTooLarge`]. The closure must return any error, because a change may be incomplete.
 pub struct Collection<'a> {
     pub(crate) source: &'a mut dyn PageSource,
@@ -149,7 +150,7 @@ impl Collection<'_> {
     /// Passes the value of `key` to `change`, and sets the value that it returns, if any. This searches
     /// only once. Not for the first tree of a list or stream.
     #[inline]
-    pub fn update<V: AsRef<[u8]>, E: From<Error>>(
+    pub fn update<V: AsRef<[u8]>, E: From<Halt>>(
         &mut self,
         tree: usize,
         key: &[u8],
@@ -255,7 +256,7 @@ impl Collection<'_> {
 
     /// Passes the value at `rank` to `visit`, and removes the entry. The rank must exist.
     #[inline]
-    pub fn take_at<E: From<Error>>(
+    pub fn take_at<E: From<Halt>>(
         &mut self,
         tree: usize,
         rank: u64,
@@ -315,7 +316,7 @@ impl Collection<'_> {
                 let result = try_map_all(&chunk, |item| look_up(self, item));
                 self.pager.is_preloading = false;
                 self.source.fetch_deferred();
-                if result != Err(Error::Busy) {
+                if !matches!(result, Err(Halt::Wait(_))) {
                     break;
                 }
             }
@@ -375,7 +376,7 @@ impl Collection<'_> {
 
     fn insert_entry(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<()> {
         if self.len(tree) >= u32::MAX.into() {
-            return Err(Error::Overflow);
+            return Err(Error::Overflow.into());
         }
         let key = self.store(key, INLINE_KEY_BYTES)?;
         Cell { key, value: self.store(value, INLINE_VALUE_BYTES)? }.encode(&mut self.pager[NEW]);

@@ -32,7 +32,7 @@ pub(super) const PREFIX_BYTES: usize = 48;
 /// Converts the result of a bounds check.
 #[inline(always)]
 pub(crate) fn intact<T>(checked: Option<T>) -> Result<T> {
-    let Some(value) = checked else { return Err(Error::Corrupt) };
+    let Some(value) = checked else { return Err(Error::Corrupt.into()) };
     Ok(value)
 }
 

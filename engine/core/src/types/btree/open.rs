@@ -15,6 +15,7 @@ use crate::root::{Id, Kind, Owner, PageKey, Paging};
 use crate::shard::view::kept_pages::KeptPages;
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
+use crate::wait::{Halt, Wait};
 
 const SPARE_COUNT_MAX: usize = 8;
 
@@ -48,7 +49,7 @@ pub(crate) enum Mode {
 #[inline]
 fn check_complete(kind: Kind, pager: &Pager) -> Result<()> {
     if kind == Kind::SortedSet && pager.sizes[0] != pager.sizes[1] {
-        return Err(Error::InvalidArgument("the import of this sorted set is incomplete"));
+        return Err(Error::InvalidArgument("the import of this sorted set is incomplete").into());
     }
     Ok(())
 }
@@ -102,7 +103,7 @@ impl PageSource for View {
 /// Runs `work` on the collection under `key`, which is empty if the key is absent. Changes are
 /// dropped. Fails with [`Error::WrongType`] for another type or kind.
 #[inline]
-pub fn read_collection<T, E: From<Error>>(
+pub fn read_collection<T, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     kind: Kind,
@@ -114,7 +115,7 @@ pub fn read_collection<T, E: From<Error>>(
 /// Like [`read_collection`], and applies all changes atomically if `work` succeeds. A
 /// collection without entries and metadata is deleted. Can also fail like [`View::set`].
 #[inline]
-pub fn update_collection<T, E: From<Error>>(
+pub fn update_collection<T, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     kind: Kind,
@@ -125,7 +126,7 @@ pub fn update_collection<T, E: From<Error>>(
 
 /// Like [`update_collection`], for changes that break no watch and invalidate no client-side cache.
 #[inline]
-pub(crate) fn maintain_collection<T, E: From<Error>>(
+pub(crate) fn maintain_collection<T, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     kind: Kind,
@@ -137,7 +138,7 @@ pub(crate) fn maintain_collection<T, E: From<Error>>(
 /// Like [`update_collection`], but starts with an empty collection without an expiry,
 /// which replaces any value.
 #[inline]
-pub fn replace_collection<T, E: From<Error>>(
+pub fn replace_collection<T, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     kind: Kind,
@@ -151,7 +152,7 @@ struct NoPages;
 
 impl PageSource for NoPages {
     fn read_page(&mut self, _: &PageKey) -> Result<Option<&[u8]>> {
-        Err(Error::Busy)
+        Err(Wait::Disk.into())
     }
 }
 
@@ -163,7 +164,7 @@ pub(crate) fn read_root<T>(
     work: impl FnOnce(&mut Collection<'_>) -> Result<T>,
 ) -> Result<T> {
     if root.is_some_and(|it| Kind::of(it) != Some(kind)) {
-        return Err(Error::WrongType);
+        return Err(Error::WrongType.into());
     }
     // The thread may be exiting.
     let mut buffers = SPARE.try_with(|it| it.borrow_mut().pop()).ok().flatten().unwrap_or_default();
@@ -184,7 +185,7 @@ pub fn collection_kind(view: &mut View, key: Key<'_>) -> Result<Option<Kind>> {
 }
 
 #[inline]
-pub(crate) fn with_collection<T, E: From<Error>>(
+pub(crate) fn with_collection<T, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     kind: Kind,
@@ -236,7 +237,7 @@ fn open_collection<'a>(
             || Kind::of(root.value) != Some(kind)
             || is_hidden(key.bytes))
     {
-        return Err(Error::WrongType);
+        return Err(Error::WrongType.into());
     }
     pager.open(root.map(|root| root.value))?;
     if mode != Mode::Build {
@@ -244,7 +245,7 @@ fn open_collection<'a>(
     }
     let (exists, expires_at) = (root.is_some(), root.and_then(|root| root.expires_at));
     if pager.stored_page_count > 0 && Token(pager.paging.id.token).slot() != key.token.slot() {
-        return Err(Error::Corrupt);
+        return Err(Error::Corrupt.into());
     }
     let (now, value_bytes_max) = (view.now(), view.value_bytes_max());
     // The generator of a standalone node repeats its sequence after a restart.

@@ -9,6 +9,7 @@ use super::open::maintain_collection;
 use crate::error::Result;
 use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
 use crate::shard::{Key, Role, Store, View};
+use crate::wait::Wait;
 
 /// The number of pages that one step deletes.
 const STEP_PAGE_COUNT: u32 = 256;
@@ -40,7 +41,7 @@ pub(crate) fn discover_owners(store: &mut Store, from: Token) -> Result<Option<T
     });
     match step {
         Step::Done(next) => Ok(next),
-        Step::Loading(ticket) => Err(store.missing.need_ticket(ticket)),
+        Step::Loading(ticket) => Err(store.missing.need_ticket(ticket, Wait::Disk)),
     }
 }
 

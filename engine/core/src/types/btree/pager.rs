@@ -48,7 +48,7 @@ const SEARCHES_PER_CHARGE: usize = 64;
 
 /// The store of a collection's pages.
 pub(crate) trait PageSource {
-    /// Returns the value of a page. After [`Error::Busy`], further pages may be requested.
+    /// Returns the value of a page. After [`Halt::Wait`](crate::wait::Halt::Wait), further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
 
     /// Returns the pages that earlier commands have left open.
@@ -58,7 +58,7 @@ pub(crate) trait PageSource {
 
     /// Handles a page that is missing or has the wrong stamp. On success, it is read once more.
     fn on_bad_page(&mut self, _key: &PageKey) -> Result<()> {
-        Err(Error::Corrupt)
+        Err(Error::Corrupt.into())
     }
 
     /// Reports that the open stream gains a consumer, for its keyspace event.
@@ -79,7 +79,7 @@ pub(crate) trait PageSource {
         Ok(())
     }
 
-    /// Makes the reads of missing pages fail with [`Error::Busy`] until
+    /// Makes the reads of missing pages return [`Halt::Wait`](crate::wait::Halt::Wait) until
     /// [`PageSource::fetch_deferred`]. Returns false if they already do, or if reads never wait.
     fn defer_reads(&mut self) -> bool {
         false
@@ -471,7 +471,7 @@ impl Pager {
                 .concat();
             trunk = intact(Link::decode(&self[frame].0))?;
         }
-        Err(Error::Corrupt)
+        Err(Error::Corrupt.into())
     }
 
     /// Frees an overflow page without reading it.

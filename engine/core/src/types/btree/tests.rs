@@ -6,6 +6,7 @@ use fastrand::Rng;
 
 use super::*;
 use crate::root::PageKey;
+use crate::wait::Wait;
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -28,7 +29,7 @@ impl PageSource for Store {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         if let Some(deferred) = self.deferred.as_mut().filter(|_| self.cold.contains(key)) {
             deferred.push(*key);
-            return Err(Error::Busy);
+            return Err(Wait::Disk.into());
         }
         self.wait_count += usize::from(self.cold.remove(key));
         Ok(self.pages.get(key).map(Vec::as_slice))
@@ -289,9 +290,9 @@ fn missing_or_outdated_page_is_an_error() {
     for (key, page) in old.pages.iter().filter(|(key, page)| new.pages[*key] != **page) {
         let mut torn = new.clone();
         torn.pages.insert(*key, page.clone());
-        assert_eq!(torn.entries(Kind::List), Err(Error::Corrupt));
+        assert_eq!(torn.entries(Kind::List), Err(Error::Corrupt.into()));
         torn.pages.remove(key);
-        assert_eq!(torn.entries(Kind::List), Err(Error::Corrupt));
+        assert_eq!(torn.entries(Kind::List), Err(Error::Corrupt.into()));
     }
 }
 

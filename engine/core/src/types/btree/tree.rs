@@ -19,6 +19,7 @@ use super::node::{Cell, Cells, Field, PREFIX_BYTES, intact, key_prefix};
 use super::pager::{HEAD, NEW, READ_AHEAD_PAGE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::root::Link;
+use crate::wait::Wait;
 
 /// A larger node is split.
 pub(super) const NODE_BYTES: usize = 2_048;
@@ -40,7 +41,7 @@ impl Collection<'_> {
     pub(super) fn load_overflow(&mut self, link: Link) -> Result<usize> {
         if link.size > READ_AHEAD_PAGE_BYTES_MAX {
             if self.pager.is_preloading {
-                return Err(Error::Busy);
+                return Err(Wait::Disk.into());
             }
             self.pager.long_bytes += link.size as usize;
         }
@@ -146,7 +147,7 @@ impl Collection<'_> {
         // Types add a score or a hash to the elements of clients.
         if bytes.len() - PREFIX_BYTES > self.value_bytes_max {
             let max_bytes = self.value_bytes_max;
-            return Err(Error::ValueTooLarge { bytes: bytes.len(), max_bytes });
+            return Err(Error::ValueTooLarge { bytes: bytes.len(), max_bytes }.into());
         }
         self.source.charge(bytes.len())?;
         let frame = self.pager.allocate(self.source)?;

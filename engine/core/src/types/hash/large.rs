@@ -22,6 +22,7 @@ use crate::root::{decode_time, encode_time};
 use crate::types::btree::node::intact;
 use crate::types::btree::{Collection, Direction};
 use crate::types::hash::{Edit, Field, Fields};
+use crate::wait::Halt;
 
 const FIELDS: usize = 0;
 const EXPIRIES: usize = 1;
@@ -149,7 +150,7 @@ pub(crate) fn live_count(hash: &mut Collection<'_>) -> Result<u64> {
 }
 
 /// Visits the live fields in the order of their positions, without copying them.
-pub(crate) fn for_each<E: From<Error>>(
+pub(crate) fn for_each<E: From<Halt>>(
     hash: &mut Collection<'_>,
     mut visit: impl FnMut(Field<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -260,7 +261,7 @@ pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usiz
         };
         let bytes = new.map_or(0, |it| it.name.len() + it.value.len());
         if bytes > max_bytes {
-            return Err(Error::ValueTooLarge { bytes, max_bytes });
+            return Err(Error::ValueTooLarge { bytes, max_bytes }.into());
         }
         growth += isize::from(new.is_some()) - isize::from(live.is_some());
         let [old_at, at] = [old, new].map(|field| field.and_then(|it| it.expires_at));

@@ -19,6 +19,7 @@ use crate::error::{Error, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View, parse_integer};
 use crate::types::btree::open::{replace_collection, update_collection, with_collection};
+use crate::wait::Halt;
 
 /// The size up to which a hash stays a single value.
 const SMALL_HASH_BYTES: usize = 8 << 10;
@@ -39,7 +40,7 @@ fn small_fields(record: Option<Record<'_>>) -> Result<Option<Fields<'_>>> {
         None => Ok(Some(Fields::default())),
         Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Some(Fields::new(value))),
         Some(record) if is_large(record) => Ok(None),
-        Some(_) => Err(Error::WrongType),
+        Some(_) => Err(Error::WrongType.into()),
     }
 }
 
@@ -63,7 +64,7 @@ pub(crate) fn read_hash<T>(
 
 /// Calls `start` with the number of live fields, and then `visit` with each. Counts as an access.
 #[inline]
-pub(crate) fn visit_hash<C, E: From<Error>>(
+pub(crate) fn visit_hash<C, E: From<Halt>>(
     view: &mut View,
     key: Key<'_>,
     context: &mut C,
@@ -171,7 +172,7 @@ fn edit_copy(
     Edit::normalize(edits);
     let Some(fields) = small_fields(record)? else {
         let (count, next_expiry) = update_collection(view, key, Kind::Hash, |it| {
-            Ok::<_, Error>((large::edit(it, edits)?, large::next_expiry(it)?))
+            Ok::<_, Halt>((large::edit(it, edits)?, large::next_expiry(it)?))
         })?;
         on_fields_cached(view, key, next_expiry);
         return Ok(count);

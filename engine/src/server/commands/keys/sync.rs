@@ -149,7 +149,8 @@ async fn read(call: &TaskCall, key: &[u8], bytes_max: usize) -> Result<Option<Ve
             Ok(Some(part)) => {
                 Ok(Ok(Some(encode_entry(key, &part.value, part.expires_at, view.now()))))
             }
-            Err(Failure::Store(error)) => Err(error),
+            Err(Failure::Wait(wait)) => Err(wait.into()),
+            Err(Failure::Store(error)) => Err(error.into()),
             Err(failure) => Ok(Err(failure)),
         };
     let result: Result<_, Error> = call.handle.on_owner(Access::Read, key.to_vec(), encode).await;

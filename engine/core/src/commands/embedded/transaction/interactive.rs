@@ -20,7 +20,7 @@ use super::{
     in_scope,
 };
 use crate::commands::embedded::Output;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::exec::job::{Job, JobResult, ReplicationHooks, retryable_with_key};
 use crate::shard::View;
 
@@ -30,7 +30,7 @@ const PATIENCE_PER_CALL: Duration = Duration::from_micros(10);
 const RESULT_BYTES_MAX: usize = 64 << 20;
 
 /// The result of a call, and its entry for the caller's log.
-pub type Answer = (Result<Output>, Arc<LoggedCall>);
+pub type Answer = (Result<Output, Error>, Arc<LoggedCall>);
 
 /// The next action of the caller.
 struct Request {
@@ -153,7 +153,7 @@ impl Interactive {
         }
     }
 
-    fn answer(&mut self, result: Result<Output>) {
+    fn answer(&mut self, result: Result<Output, Error>) {
         let Some((Action::Call(call), sender)) = self.current.take() else {
             unreachable!("only a call has an answer")
         };

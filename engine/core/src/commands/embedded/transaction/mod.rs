@@ -31,6 +31,7 @@ use crate::exec::job::{
 };
 use crate::shard::view::task_reads::{Read, Usage};
 use crate::shard::{Key, View};
+use crate::wait::Halt;
 
 /// The keys of further calls are locked when they are used.
 const DECLARED_CALL_COUNT_MAX: usize = 4_096;
@@ -53,7 +54,7 @@ pub enum Expected {
     /// The call has no result, and has not run yet. If it fails, so does the transaction.
     Success,
     /// The application has received this result.
-    Result(Result<Output>),
+    Result(Result<Output, Error>),
     /// The result was too large to keep, so every replay is a conflict.
     Forgotten,
 }
@@ -86,7 +87,7 @@ pub enum Action {
 #[derive(Debug, PartialEq)]
 pub enum Verdict {
     /// The action is done. Only a call has a result other than [`Output::Unit`].
-    Done(Result<Output>),
+    Done(Result<Output, Error>),
     /// A result of the log is outdated. Nothing was written.
     Conflict,
     /// An interactive job has stopped waiting for its caller. Nothing was written.
@@ -208,8 +209,8 @@ enum Ending {
 /// The reason why [`View::transaction`] has undone the writes.
 struct Undone(Result<Verdict>);
 
-impl From<Error> for Undone {
-    fn from(error: Error) -> Self {
+impl From<Halt> for Undone {
+    fn from(error: Halt) -> Self {
         Self(Err(error))
     }
 }
@@ -252,19 +253,19 @@ impl Replay {
 
     /// Returns the result of a call, unless it may depend on a version that has changed. The outer
     /// error does not follow from the data, so another execution may not have it.
-    fn run(&self, view: &mut View, call: &Call) -> Result<Option<Result<Output>>> {
+    fn run(&self, view: &mut View, call: &Call) -> Result<Option<Result<Output, Error>>> {
         if self.has_new_version && uses_version(call.operation()) {
             return Ok(None);
         }
         match view.run_paced(|view| call.run(view)) {
-            result @ (Ok(_)
-            | Err(
-                Error::WrongType
+            Ok(output) => Ok(Some(Ok(output))),
+            Err(Halt::Error(
+                error @ (Error::WrongType
                 | Error::NotAnInteger
                 | Error::Overflow
-                | Error::InvalidArgument(_),
-            )) => Ok(Some(result)),
-            Err(error) => Err(error),
+                | Error::InvalidArgument(_)),
+            )) => Ok(Some(Err(error))),
+            Err(halt) => Err(halt),
         }
     }
 }
