@@ -148,7 +148,8 @@ fn dead_leader_requires_merges_from_settled_replicas() {
 
 #[test]
 fn every_gap_requires_merges() {
-    let gaps: [(NodeId, fn(&mut BarrierReport)); 5] = [
+    type AddGap = fn(&mut BarrierReport);
+    let gaps: [(NodeId, AddGap); 5] = [
         (LOCAL, |it| it.abandoned = vec![(THIRD.0, 0)]),
         (LOCAL, |it| it.doubt_age_us = Some(0)),
         (LEADER, |it| it.abandoned = vec![(THIRD.0, 0)]),

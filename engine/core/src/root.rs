@@ -13,7 +13,7 @@
 //! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
 //!
 //! Consumer groups and the sweep rewrite a root without changing what `WATCH` and client-side caches
-//! observe. Only such a write sets `MAINTAINED` in `present`, and appends the [`content_version`].
+//! observe. Only such a write sets `MAINTAINED` in `present`, and appends the `content_version`.
 
 use std::ops::Range;
 

@@ -315,9 +315,9 @@ impl Local {
         }
         match self.attempt(token, work).transpose()? {
             Ok(Completed { result, hold: None }) => Some(result.map_err(Halt::into_final_error)),
-            Ok(Completed { result, hold: Some(hold) }) => {
-                Some(self.wait_durable(hold).await.and(result.map_err(Halt::into_final_error)))
-            }
+            Ok(Completed { result, hold: Some(hold) }) => Some(
+                self.wait_durable(hold).await.and_then(|()| result.map_err(Halt::into_final_error)),
+            ),
             Err(error) => Some(Err(error)),
         }
     }

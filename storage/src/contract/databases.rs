@@ -14,13 +14,19 @@ type Counts = (u64, u64, u128, u64);
 pub(super) fn step<T>(
     replica: &mut ReplicaStore<()>,
     attempt: impl Fn(&mut ReplicaStore<()>) -> Step<T>,
-) {
+) -> T {
     let mut tickets = Vec::new();
-    while let Step::Loading(ticket) = attempt(replica) {
-        wait_for(replica.store_mut(), ticket);
-        tickets.push(ticket);
-    }
+    let result = loop {
+        match attempt(replica) {
+            Step::Done(result) => break result,
+            Step::Loading(ticket) => {
+                wait_for(replica.store_mut(), ticket);
+                tickets.push(ticket);
+            }
+        }
+    };
     tickets.into_iter().for_each(|ticket| replica.store_mut().release(ticket));
+    result
 }
 
 pub(super) fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts> {

@@ -49,10 +49,12 @@ impl Trial {
         let mutation = Mutation::new(&key, value, Self::tick(&self.clock));
         let mutation = mutation.with_expiry(value.and(expires_at));
         let expected = Applied::Won { replaced: self.is_live(&key) };
-        step(&mut self.replica, |it| match it.apply(token_of(&key), &mutation, self.now) {
-            Err(Error::Busy(ticket)) => Step::Loading(ticket),
-            result => Step::Done(assert_eq!(result, Ok(expected))),
-        });
+        let result =
+            step(&mut self.replica, |it| match it.apply(token_of(&key), &mutation, self.now) {
+                Err(Error::Busy(ticket)) => Step::Loading(ticket),
+                result => Step::Done(result),
+            });
+        assert_eq!(result, Ok(expected));
         match value {
             Some(_) => self.model.insert(key, expires_at),
             None => self.model.remove(&key),

@@ -30,7 +30,9 @@ fn assert_events(subscribers: &mut [Client], expected: &[String]) {
     let mut expected = expected.to_vec();
     expected.sort_unstable();
     for subscriber in subscribers {
-        let next_key = |_| subscriber.reply_text().rsplit(' ').next().unwrap().to_owned();
+        let next_key = |_| {
+            subscriber.reply_text().rsplit(' ').next().expect("an event names its key").to_owned()
+        };
         let mut received: Vec<_> = (0..expected.len()).map(next_key).collect();
         received.sort_unstable();
         assert_eq!(received, expected);

@@ -24,12 +24,12 @@ fn write_on_route(client: &mut Client, route: usize, barrier: &str) -> String {
         ROUTES[route].iter().map(move |line| line.replace('#', &format!(":{route}:{number}")))
     };
     let replies = client.pipeline((0..4).flat_map(requests).chain([barrier.to_owned()]));
-    flatten(replies.last().unwrap())
+    flatten(replies.last().expect("the barrier has a reply"))
 }
 
 /// Returns the number of keys that a member has in its own stores.
 fn stored_key_count(cluster: &mut Cluster, member: usize) -> usize {
-    cluster.members[member].metric("gridkv_keys").try_into().unwrap()
+    cluster.members[member].metric("gridkv_keys").try_into().expect("the count fits")
 }
 
 #[test]

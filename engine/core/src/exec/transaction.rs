@@ -66,7 +66,7 @@ pub struct Transaction {
 pub struct Watch {
     /// The key.
     pub key: Vec<u8>,
-    /// The [content version](content_version), or `None` if the key had no value.
+    /// The content version, or `None` if the key had no value.
     pub version: Option<Version>,
     /// False if the value was no collection, so that any write changes it.
     pub may_be_maintained: bool,

@@ -17,6 +17,7 @@ use super::btree::Direction;
 use super::stream::{Stream, StreamId};
 use super::{Buffer, concat, span, take, try_visit};
 use crate::error::{Error, Result};
+use crate::wait::Halt;
 
 const NAMES: usize = 1;
 const PENDING: usize = 2;
@@ -193,7 +194,7 @@ impl Stream<'_, '_> {
     }
 
     pub(crate) fn consumer_name(&mut self, consumer: Serial) -> Result<&[u8]> {
-        self.0.get(NAMES, &consumer.0)?.ok_or(Error::Corrupt.into())
+        self.0.get(NAMES, &consumer.0)?.ok_or(Halt::Error(Error::Corrupt))
     }
 
     /// Returns a consumer, creating it if necessary.

@@ -348,7 +348,7 @@ impl Node {
                             session.deliver_value(host, slot.sequence, value.clone());
                         }
                         (session, _) => {
-                            deliver_part(host, session, slot.sequence, reply.part, reply.bytes)
+                            deliver_part(host, session, slot.sequence, reply.part, reply.bytes);
                         }
                     }
                 }

@@ -11,6 +11,7 @@ use super::{collect, count_changes, exactly, pairs};
 use crate::error::{Error, Result};
 use crate::types::btree::Direction;
 use crate::types::{EntryFields, Group, Pending, Stream, StreamId, window};
+use crate::wait::Halt;
 
 /// The memory charged for a field of an entry, in addition to its length.
 const FIELD_BYTES: usize = 32;
@@ -114,7 +115,7 @@ pub(super) fn add(
 fn group(stream: &mut Stream<'_, '_>, name: &[u8]) -> Result<Group> {
     stream
         .group(name)?
-        .ok_or(Error::InvalidArgument("the stream has no such consumer group").into())
+        .ok_or(Halt::Error(Error::InvalidArgument("the stream has no such consumer group")))
 }
 
 impl StreamRead {

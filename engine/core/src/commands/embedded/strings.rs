@@ -7,6 +7,8 @@ use gridkv_storage::{Durability, Record};
 
 use super::output::VersionParts;
 use super::{Args, Output, exactly};
+#[cfg(doc)]
+use crate::error::Error;
 use crate::error::Result;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Condition, Expiry, Key, SetOptions, SetOutcome, Versioned, View};
