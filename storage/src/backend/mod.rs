@@ -348,8 +348,9 @@ pub trait Log {
     /// call. The store must keep what they replace, and [`Log::pending_position`] must report them.
     fn set_revocable(&mut self, _revocable: Option<Revocable>) {}
 
-    /// Gives each key that was written at one of these timestamps the value that it had before, even
-    /// on a full disk. Blocks. It is called after opening the store, and again if that was interrupted.
+    /// Gives each key that was written at one of these timestamps the value and the version that it had
+    /// before, even on a full disk. Blocks. It is called after opening the store, and again if that was
+    /// interrupted.
     ///
     /// # Errors
     ///

@@ -8,6 +8,7 @@ mod flush;
 mod hidden;
 mod range;
 pub(crate) mod replication;
+mod rollback;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -58,6 +59,7 @@ pub fn check(open: Open<'_>) {
     hidden::check(open);
     range::check(open);
     replication::check(open);
+    rollback::rollback_restores_values_and_versions(open);
 }
 
 /// Returns options for a store that covers the entire token space and has no memory limit.

@@ -106,9 +106,10 @@ impl LsmStorage {
                     stored.map(|it| it.meta(old.key.len()))
                 }
             };
-            let timestamp = Timestamp(self.state.version_max.timestamp.0 + 1);
-            let version = Version { timestamp, ..Version::ZERO };
-            self.merge(token, &Mutation { version, ..old }, self.now, current);
+            // Under its old timestamp, it would replace the saved record of an earlier write.
+            let revocable = self.undo.revocable.take();
+            self.merge(token, &old, self.now, current);
+            self.undo.revocable = revocable;
             if self.resident.bytes() > RESIDENT_BYTES_MAX {
                 // This only writes and syncs what is pending.
                 self.close();

@@ -1,0 +1,33 @@
+//! The contract of [`Log::roll_back`](crate::Log::roll_back).
+
+use std::io::ErrorKind;
+
+use super::{
+    Open, START, apply, delete, get, options, set, token_of, value_of, version, wait_until_durable,
+};
+use crate::backend::{Lookup, Revocable, Tombstones};
+
+/// The version of a record determines whether a flush has removed it.
+pub(super) fn rollback_restores_values_and_versions(open: Open<'_>) {
+    let store = &mut *open(&options(Tombstones::Drop));
+    apply(store, &set(b"replaced", b"old", 1), START);
+    apply(store, &set(b"deleted", b"old", 2), START);
+    store.set_revocable(Some(Revocable::ALL));
+    apply(store, &set(b"replaced", b"new", 3), START);
+    apply(store, &delete(b"deleted", 4), START);
+    apply(store, &set(b"created", b"new", 5), START);
+    wait_until_durable(store);
+    // An interrupted recovery repeats it.
+    for _ in 0..2 {
+        match store.roll_back(version(3).timestamp..=store.version_max().timestamp) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return,
+            result => result.expect("the disk works"),
+        }
+        wait_until_durable(store);
+        for (key, number) in [(&b"replaced"[..], 1), (b"deleted", 2)] {
+            assert_eq!(value_of(store, key, START).as_deref(), Some(&b"old"[..]));
+            assert_eq!(store.accepted(token_of(key), key).version(), Ok(version(number)));
+        }
+        assert_eq!(get(store, b"created", START), Lookup::Absent);
+    }
+}
