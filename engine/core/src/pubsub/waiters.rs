@@ -9,8 +9,8 @@
 //! - A queued client tries only the keys for which it is first.
 //! - Until it has found all of its keys empty, it prefers them in order. It therefore passes over a key
 //!   only after the first client has found that key empty since its own arrival.
-//! - A new client queues behind the others without an attempt, unless a key has a backlog. Serving
-//!   a backlog through the queue would allow only one pop per round trip.
+//! - A new client queues behind the others without an attempt, unless a key has another type or a backlog.
+//!   Serving a backlog through the queue would allow only one pop per round trip.
 //! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::commands::blocking`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,6 +92,8 @@ struct Queue {
     empty_for: Ticket,
     /// The later clients that wait for that.
     deferred: BTreeSet<Ticket>,
+    /// True if the key was last known to hold another type, for which a new client gets an error.
+    has_other_type: bool,
 }
 
 impl Queue {
@@ -118,6 +120,11 @@ struct WatchedKey {
 
 impl WatchedKey {
     fn wake(&mut self, type_name: Option<&[u8]>) -> impl Iterator<Item = Waiter> {
+        if let Some(name) = type_name {
+            for (interest, queue) in &mut self.queues {
+                queue.has_other_type = name != b"none" && !interest.matches(type_name);
+            }
+        }
         let queues =
             self.queues.iter_mut().filter(move |(interest, _)| interest.matches(type_name));
         queues.flat_map(|(interest, queue)| {
@@ -167,6 +174,7 @@ impl Waiters {
         let queues = keys.iter().filter_map(|key| self.keys.get(*key)?.queues.get(interest));
         // A stream read has effects even if it finds nothing.
         matches!(interest, Interest::List | Interest::SortedSet)
+            && !queues.clone().any(|it| it.has_other_type)
             && queues.map(|it| it.streak).max().is_some_and(|it| it < BACKLOG_STREAK_MIN)
     }
 
@@ -313,6 +321,18 @@ mod tests {
         assert!(!waiters.must_queue(KEYS, list));
         waiters.on_empty(None, KEYS, list);
         assert!(waiters.must_queue(KEYS, list));
+    }
+
+    #[test]
+    fn new_client_tries_a_key_of_another_type() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        waiters.join(CLIENTS[0], KEYS, list, |_| {});
+        for (name, must_queue) in
+            [("string", false), ("none", true), ("zset", false), ("list", true)]
+        {
+            waiters.on_change(Some(b"a"), Some(name.as_bytes()));
+            assert_eq!(waiters.must_queue(KEYS, list), must_queue, "{name}");
+        }
     }
 
     #[test]
