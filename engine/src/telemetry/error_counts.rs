@@ -1,8 +1,14 @@
 //! Counts of error replies by error code, for `INFO errorstats`. They include the errors within
 //! scripts and transactions.
 
-/// The node's error codes. The last one covers all codes invented by scripts, so they need no
-/// memory.
+use arrayvec::ArrayString;
+
+/// The number of codes of scripts that are counted separately.
+const CUSTOM_COUNT_MAX: usize = 16;
+
+type CustomCode = ArrayString<28>;
+
+/// The node's error codes. The last one covers all codes of scripts.
 const CODES: [&str; 23] = [
     "BUSYGROUP",
     "BUSYKEY",
@@ -35,6 +41,8 @@ pub(crate) struct ErrorCounts {
     /// The part of `total` that occurred within scripts and transactions.
     nested_count: u64,
     counts: [u64; CODES.len()],
+    /// The first codes of scripts, with their counts. The unused entries are empty.
+    custom: [(CustomCode, u64); CUSTOM_COUNT_MAX],
 }
 
 impl ErrorCounts {
@@ -42,6 +50,15 @@ impl ErrorCounts {
         self.total += other.total;
         self.nested_count += other.nested_count;
         self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+        for (code, count) in other.custom.into_iter().filter(|it| it.1 > 0) {
+            self.add_custom(code, count);
+        }
+    }
+
+    fn add_custom(&mut self, code: CustomCode, count: u64) {
+        if let Some(entry) = self.custom.iter_mut().find(|it| it.0 == code || it.1 == 0) {
+            *entry = (code, entry.1 + count);
+        }
     }
 
     /// Returns all codes, with their counts.
@@ -52,6 +69,14 @@ impl ErrorCounts {
 
 #[cfg(feature = "node")]
 impl ErrorCounts {
+    /// Like [`ErrorCounts::by_code`], but names the codes of scripts as far as they are known.
+    pub(crate) fn by_exact_code(&self) -> impl Iterator<Item = (&str, u64)> {
+        let custom = self.custom.iter().map(|(code, count)| (code.as_str(), *count));
+        let mut counts = self.counts;
+        counts[CODES.len() - 1] -= custom.clone().map(|it| it.1).sum::<u64>();
+        CODES.into_iter().zip(counts).chain(custom)
+    }
+
     /// Counts an error by the first word of its text.
     #[cold]
     pub(crate) fn count(&mut self, text: impl AsRef<[u8]>) {
@@ -74,5 +99,34 @@ impl ErrorCounts {
         let index = CODES.iter().position(|it| it.as_bytes() == code);
         self.counts[index.unwrap_or(CODES.len() - 1)] += u64::from(count);
         self.total += u64::from(count);
+        if index.is_none()
+            && let Some(code) = custom_code(code)
+        {
+            self.add_custom(code, count.into());
+        }
+    }
+}
+
+/// Returns `None` unless the code can be part of a field name of `INFO`.
+#[cfg(feature = "node")]
+fn custom_code(code: &[u8]) -> Option<CustomCode> {
+    let is_word = code.iter().all(|it| it.is_ascii_alphanumeric() || *it == b'_');
+    CustomCode::from(str::from_utf8(code).ok()?).ok().filter(|it| is_word && !it.is_empty())
+}
+
+#[cfg(all(test, feature = "node"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_of_scripts_are_named_up_to_a_limit() {
+        let (mut counts, mut sum) = (ErrorCounts::default(), ErrorCounts::default());
+        counts.count("not:a-word");
+        (0..=CUSTOM_COUNT_MAX).for_each(|number| counts.count(format!("CODE_{number} text")));
+        sum.add(&counts);
+        sum.add(&counts);
+        let named: Vec<_> = sum.by_exact_code().filter(|it| it.1 > 0).collect();
+        assert_eq!(named[..2], [("OTHER", 4), ("CODE_0", 2)]);
+        assert_eq!(named.iter().map(|it| it.1).sum::<u64>(), sum.total);
     }
 }

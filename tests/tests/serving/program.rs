@@ -484,7 +484,7 @@ fn errorstats_count_replies_by_code() {
         "errorstat_ERR:count=5",
         "errorstat_NOSCRIPT:count=1",
         "errorstat_WRONGPASS:count=1",
-        "errorstat_OTHER:count=1",
+        "errorstat_MINE:count=1",
     ];
     assert_eq!(text(&client.cmd("INFO errorstats")).lines().collect::<Vec<_>>(), counts);
 }

@@ -87,6 +87,8 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
+    // Invalid arguments are reported before a wrong type.
+    parse_range(args, 0)?;
     let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     // Two negative indexes before the start of the value both clamp to its first byte. Only
     // BITCOUNT checks their order before clamping.

@@ -30,6 +30,7 @@ pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<Runner> {
     helpers.raw_set("result_count_max", RESULT_COUNT_MAX)?;
     natives.add(lua, &helpers, "find", find_plain)?;
     natives.add(lua, &helpers, "clock", |call| Ok(call.context.cpu_time().as_secs_f64()))?;
+    natives.add(lua, &helpers, "run_count", |call| Ok(call.context.run_count.get() as f64))?;
     natives.add(lua, &helpers, "randomseed", seed_random)?;
     natives.add(lua, &helpers, "seeded_random", |call| Ok(next_random(call.context)))?;
     helpers.raw_set("reserve", stack::function(lua, reserve)?)?;

@@ -294,6 +294,30 @@ end
 
 function redis.debug() end
 
+-- Luau does not say which function was nil, so the libraries remember the last name that they lacked.
+
+local NAME_BYTES_MAX = 64
+local run_count, missing_name, missing_line, missing_run = helpers.run_count, nil, nil, nil
+
+local library_metatable = table.freeze({
+    __index = function(_, name)
+        if type(name) == "string" and #name <= NAME_BYTES_MAX then
+            missing_name, missing_line, missing_run = name, frame_info(2, "l"), run_count()
+        end
+    end,
+})
+
+for _, library in only(globals, "coroutine math os redis string table", {}) do
+    setmetatable(library, library_metatable)
+end
+
+-- Returns an error that a script has raised at `line`, in the words of Lua 5.1.
+local function with_missing_name(failure, line)
+    local is_related = type(failure) == "string" and missing_line == line and missing_run == run_count()
+    local position = is_related and match(failure, "^([%w_]+:%d+: )attempt to call a nil value$")
+    return if position then `{position}attempt to call field '{missing_name}' (a nil value)` else failure
+end
+
 -- Protection of the shared tables
 
 for _, library in globals do
@@ -401,7 +425,7 @@ local function find_error_line(failure)
         local source, line = frame_info(level, "sl")
         if source == "user_script" or source == "user_function" then
             error_line[1] = line
-            break
+            return with_missing_name(failure, line)
         end
     end
     return failure

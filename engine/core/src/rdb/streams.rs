@@ -194,7 +194,11 @@ impl<R: BufRead> Decoder<R> {
         }
         let mut is_supported = true;
         *groups = self.list(|input| {
-            let group = input.group(type_byte)?;
+            let mut group = input.group(type_byte)?;
+            if type_byte < WITH_COUNTERS {
+                // The remaining entries count as all that were added.
+                group.read_count = Some(entries.partition_point(|it| it.0 <= group.last_id) as u64);
+            }
             is_supported &= type_byte < WITH_NACKS || input.list(Self::raw_id)?.is_empty();
             Ok(group)
         })?;

@@ -72,6 +72,14 @@ fn stream_with_producers_is_skipped() {
 }
 
 #[test]
+fn stream_without_counters_has_read_counts() {
+    let file = file(b"REDIS0009", b"\x0f\x01s\x00\x00\x00\x00\x01\x01g\x00\x00\x00\x00");
+    let value = Entries::new(&file[..]).unwrap().next().unwrap().unwrap().value;
+    let Value::Collection(contents) = value else { panic!("{value:?}") };
+    assert_eq!(contents.stream.groups[0].read_count, Some(0));
+}
+
+#[test]
 fn stream_with_a_wrong_length_is_skipped() {
     let stream = [&b"\x15\x01s\x00\x01"[..], &[0; 8]].concat();
     let file = file(b"REDIS0011", &[&stream[..], b"\x00\x01k\x01v"].concat());

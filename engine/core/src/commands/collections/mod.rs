@@ -147,8 +147,13 @@ fn parse_score(arg: &[u8]) -> Option<f64> {
 
 /// Parses a timeout in seconds and returns it in milliseconds. Zero means no timeout.
 fn parse_timeout(arg: &[u8], now: WallTime) -> Result<u64> {
-    let seconds =
-        parse_score(arg).ok_or_else(|| error("timeout is not a float or out of range"))?;
+    let hexadecimal = || {
+        let digits = str::from_utf8(arg.strip_prefix(b"0x")?).ok()?;
+        u64::from_str_radix(digits, 16).ok().map(|seconds| seconds as f64)
+    };
+    let seconds = parse_score(arg)
+        .or_else(hexadecimal)
+        .ok_or_else(|| error("timeout is not a float or out of range"))?;
     check_timeout((seconds * 1_000.0).ceil() as i64, now)
 }
 

@@ -160,7 +160,9 @@ impl TrimOptions {
         let references = self.references.unwrap_or_default();
         if self.is_approximate && (count < stream.len() || count > limit) {
             let step = if references == References::Keep { TRIM_STEP } else { 1 };
-            count = limit.min(count - count % step);
+            // Valkey removes whole nodes, which begin at multiples of the step among all added entries.
+            let removed_count = stream.state()?.added_count.saturating_sub(stream.len());
+            count = limit.min(count.saturating_sub((removed_count + count) % step));
         }
         references.trim(stream, count, end)
     }

@@ -305,7 +305,7 @@ fn info_event_loop(report: &mut String, _: &TaskCall, data: &InfoData) {
 }
 
 fn info_errors(report: &mut String, _: &TaskCall, data: &InfoData) {
-    for (code, count) in data.totals.all.counters.errors.by_code().filter(|it| it.1 > 0) {
+    for (code, count) in data.totals.all.counters.errors.by_exact_code().filter(|it| it.1 > 0) {
         field(report, &format!("errorstat_{code}"), format_args!("count={count}"));
     }
 }
