@@ -246,17 +246,20 @@ fn table_of_lcs_counts_against_the_budget() {
 #[test]
 fn paused_clients_are_served_afterwards() {
     for node in Node::of_each_shape() {
-        let [mut operator, mut reader, mut writer] = [(); 3].map(|()| node.connect());
+        let [mut operator, mut reader, mut writer, mut publisher] =
+            [(); 4].map(|()| node.connect());
         operator.cmd_ok("SET k v");
         operator.cmd_ok("CLIENT PAUSE 600000 WRITE");
+        publisher.send(&["PUBLISH", "channel", "message"]);
         writer.send_raw(b"SET k w\r\nGET k\r\n");
         // Clients that only read are served, and see none of the waiting writes.
         assert_eq!(reader.cmd("GET k"), bulk("v"));
         operator.cmd_ok("CLIENT PAUSE 0 ALL");
         reader.send(&["GET", "k"]);
         assert_eq!(operator.cmd("CLIENT ID"), operator.cmd("CLIENT ID"), "CLIENT is not paused");
-        assert!(writer.has_no_input() && reader.has_no_input());
+        assert!(writer.has_no_input() && reader.has_no_input() && publisher.has_no_input());
         operator.cmd_ok("CLIENT UNPAUSE");
+        assert_eq!(publisher.reply_text(), "0");
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));
         assert!([bulk("v"), bulk("w")].contains(&reader.reply()), "either may be first");
         // A pause also ends when its timeout expires.

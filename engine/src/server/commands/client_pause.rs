@@ -14,7 +14,7 @@ impl ClientPause {
     /// Returns true if the pause delays this command. Connection commands are never delayed, so
     /// that a client can end the pause.
     pub(crate) fn delays(self, command: &Command) -> bool {
-        let writes = command.has(Flag::Write) || matches!(command.run, Run::Exec);
+        let writes = command.has(Flag::Write) || matches!(command.run, Run::Exec | Run::Publish(_));
         (self.includes_reads || writes) && command.group != "connection"
     }
 

@@ -279,6 +279,8 @@ pub(crate) struct Requests {
     iteration_start: Instant,
     /// The command of the current request, until its reply is deferred.
     current: Option<(&'static Command, Series)>,
+    /// The series of the current request, if its reply is held.
+    current_held: Option<Series>,
     /// Identifies the current request if one key does not. Empty otherwise.
     pub(crate) summary: Summary,
     /// Requests completed in this iteration: their count by series, and the series with a
@@ -298,6 +300,7 @@ impl Requests {
             slowlog: Slowlog::default(),
             iteration_start: now,
             current: None,
+            current_held: None,
             summary: Summary::default(),
             counts: vec![0; Series::count()],
             counted: Vec::new(),
@@ -325,7 +328,12 @@ impl Requests {
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
         self.stats.requests.record(request_bytes);
         self.summary.clear();
-        let Some((_, series)) = self.current.take() else { return };
+        let Some((_, series)) = self.current.take() else {
+            if let Some(series) = self.current_held.take().filter(|_| has_failed) {
+                self.latency(series).failed_count += 1;
+            }
+            return;
+        };
         self.stats.replies.record(reply_bytes);
         self.count_series(series, 1);
         if has_failed {
@@ -374,7 +382,8 @@ impl Requests {
     /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
-        HeldRequests { series: self.current.take().map(|it| it.1), at: self.iteration_start }
+        self.current_held = self.current.take().map(|it| it.1);
+        HeldRequests { series: self.current_held, at: self.iteration_start }
     }
 
     /// Called when the reply to the current request is deferred. `arguments` are those of the
@@ -461,6 +470,18 @@ mod tests {
         };
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap();
         latency.histogram.count_between(nanos / 2, nanos * 2)
+    }
+
+    #[test]
+    fn held_error_counts_as_a_failure() {
+        let mut requests = Requests::new(Instant::now());
+        for has_failed in [true, false] {
+            requests.begin(command("lpush"));
+            requests.held();
+            requests.end(30, 10, has_failed);
+        }
+        requests.end(30, 10, true);
+        assert_eq!(requests.stats.families()[1].1.failed_count, 1);
     }
 
     /// A request completed within one iteration gets the duration of that iteration.
