@@ -137,7 +137,8 @@ impl ClusterNode {
     /// Returns the cluster's token secret, if the node has been a member before.
     pub(crate) fn persisted_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
         // An invalid file is reported later, when the consensus state is loaded from it.
-        consensus::persisted_token_secret(&std::fs::read(self.directory.join(TOPOLOGY)).ok()?)
+        let persisted = std::fs::read(self.directory.join(TOPOLOGY)).ok()?;
+        Some(consensus::persisted_topology(&persisted)?.token_secret)
     }
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
@@ -304,7 +305,8 @@ impl ClusterNode {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(source) => return Err(data_error(&topology_file, source)),
         };
-        if let Some(version_in_use) = persisted.as_deref().and_then(consensus::persisted_version)
+        if let Some(version_in_use) =
+            persisted.as_deref().and_then(consensus::persisted_topology).map(|it| it.version)
             && version_in_use > options.protocol
         {
             let problem =

@@ -1,6 +1,8 @@
 //! `FLUSHDB` in a cluster.
 
 use gridkv_cluster::wire::VERSION_FLUSHDB;
+use gridkv_storage::directory::TOPOLOGY;
+use gridkv_tests::checks::check_replies;
 use gridkv_tests::checks::flushes::{
     assert_flushed, check_flush_in_transaction, fill_databases, flush_and_rewrite,
 };
@@ -37,6 +39,30 @@ fn restore_omits_a_flushed_database() {
     run_cli(&[&["restore", "--data", utf8(&data)], &from_args(&paths)[..]].concat())
         .assert_success();
     assert_flushed(&mut ServerProcess::on_disk(&data, "").connect(), &[0]);
+}
+
+/// The survivor has learned of the flush, but has reclaimed nothing.
+#[test]
+#[ignore = "slow"]
+fn salvaged_member_omits_a_flushed_database() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    fill_databases(&mut cluster.members[0].connect_at("all"));
+    // This waits until every replica has applied the batches.
+    cluster.admin(0, &["snapshot", "settled", "--cluster"]).assert_success();
+    cluster.kill_and_detect(&[2]);
+    cluster.members[0].connect().cmd_ok("FLUSHDB");
+    assert!(cluster.members[0].terminate().success());
+    let [source, data] = [0, 2].map(|it| &cluster.members[it].data);
+    std::fs::copy(source.join(TOPOLOGY), data.join(TOPOLOGY)).unwrap();
+
+    let survivor = ServerProcess::on_disk(data, "--salvage true");
+    check_replies(&mut survivor.connect(), "DBSIZE => 0; GET old4 => -; SELECT 1; GET old4 => 1");
+    let taken = run_cli(&["snapshot", "last", "--node", &survivor.address.to_string()]);
+    let (_root, restored) = temp_path("restored");
+    run_cli(&["restore", "--from", taken.assert_success().trim(), "--data", utf8(&restored)])
+        .assert_success();
+    let node = ServerProcess::on_disk(&restored, "");
+    check_replies(&mut node.connect(), "DBSIZE => 0; SELECT 2; GET old4 => 2");
 }
 
 #[test]

@@ -81,14 +81,9 @@ impl DurableState {
     }
 }
 
-/// Returns the token secret from a persisted state, or `None` if it is corrupt or has no topology.
-pub fn persisted_token_secret(durable: &[u8]) -> Option<[u8; 16]> {
-    Some(DurableState::decode(durable).ok()?.current?.token_secret)
-}
-
-/// Like [`persisted_token_secret`], for the cluster's protocol version.
-pub fn persisted_version(durable: &[u8]) -> Option<u16> {
-    Some(DurableState::decode(durable).ok()?.current?.version)
+/// Returns the topology from a persisted state, or `None` if that is corrupt or has none.
+pub fn persisted_topology(durable: &[u8]) -> Option<Topology> {
+    DurableState::decode(durable).ok()?.current
 }
 
 /// Returns the persisted state of a node that has learned this topology and has not voted since.

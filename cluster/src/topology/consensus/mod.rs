@@ -80,7 +80,7 @@ use super::{Change, DecodeError, Epoch, Member, Refusal, Survey, Topology};
 use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
-pub use self::acceptor::{Ballot, encode_durable_state, persisted_token_secret, persisted_version};
+pub use self::acceptor::{Ballot, encode_durable_state, persisted_topology};
 pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};
 pub use self::request::{Request, Response};
 

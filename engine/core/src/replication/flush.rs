@@ -83,12 +83,7 @@ impl Replication {
     fn flush_shards(&mut self, now: Now, shards: &mut Shards) {
         self.flush.retry_at = None;
         let FlushProgress { target, horizon, .. } = &self.flush;
-        let cleared = shards.stores().try_for_each(|store| {
-            store.clear_through(target.all())?;
-            let flush =
-                |(database, cutoff)| store.flush_database_through(database, cutoff, *horizon);
-            target.databases().iter().try_for_each(flush)
-        });
+        let cleared = shards.stores().try_for_each(|store| store.apply_flushes(target, *horizon));
         match cleared {
             Ok(()) => {
                 // There is no need to wait for durability. After a crash, the flush is either

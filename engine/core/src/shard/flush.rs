@@ -8,6 +8,7 @@
 use std::io;
 
 use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::topology::Flushes;
 use gridkv_cluster::{ShardRange, Timestamp, Token, TokenKey, Version};
 use gridkv_storage::backend::Marker;
 use gridkv_storage::shared::ReadGate;
@@ -94,10 +95,15 @@ impl Store {
         self.start_reclamation(database, cutoff).expect("a standalone shard has no heads");
     }
 
-    /// Removes the keys of `database` that are older than the cluster's `cutoff`, unless that has been done.
-    /// All members have reclaimed the flushes up to the `horizon` of garbage collection. Fails like
-    /// [`Self::apply`].
-    pub(crate) fn flush_database_through(
+    /// Removes the keys that a cluster has flushed, unless that has been done. All members have reclaimed the
+    /// flushes up to the `horizon` of garbage collection. Fails like [`Self::apply`].
+    pub(crate) fn apply_flushes(&mut self, flushes: &Flushes, horizon: Version) -> Result<()> {
+        self.clear_through(flushes.all())?;
+        let flush = |(database, cutoff)| self.flush_database_through(database, cutoff, horizon);
+        flushes.databases().iter().try_for_each(flush)
+    }
+
+    fn flush_database_through(
         &mut self,
         database: Database,
         cutoff: Timestamp,
@@ -171,6 +177,23 @@ impl Store {
             }
         }
         self.hold = None;
+        Ok(())
+    }
+
+    /// Applies and reclaims the flushes of a cluster, for a member that runs without it. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of the disk.
+    pub fn complete_cluster_flushes(
+        &mut self,
+        flushes: &Flushes,
+        run_disk: RunDisk<'_>,
+    ) -> io::Result<()> {
+        self.shard.advance_clock(flushes.latest().timestamp);
+        self.write_durably(|it| it.apply_flushes(flushes, Version::ZERO), run_disk)?;
+        self.complete_flushes(run_disk)?;
+        self.shard.flush.is_replicated = false;
         Ok(())
     }
 

@@ -405,7 +405,7 @@ impl Store {
         self.hold = None;
     }
 
-    fn write_durably(
+    pub(super) fn write_durably(
         &mut self,
         write: impl Fn(&mut Self) -> Result<()>,
         run_disk: RunDisk<'_>,

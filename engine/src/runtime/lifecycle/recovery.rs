@@ -102,6 +102,8 @@ impl Recovery {
             shard.resume_flushes()?;
             if is_replicated {
                 shard.complete_flushes(run_disk)?;
+            } else if let Some(topology) = data.salvaged_topology() {
+                shard.complete_cluster_flushes(&topology.flushes, run_disk)?;
             }
         }
         io.close_private_ring();

@@ -312,7 +312,7 @@ fn cluster_takes_its_first_nodes_settings() {
     let consensus = new_node(LocalConfig { acks_min: 2, ..net::config(1) });
     let first = Topology { acks_min: 2, ..Topology::bootstrap(7, [7; 16], 3, member(1)) };
     assert_eq!(consensus.current(), Some(&first));
-    assert_eq!(persisted_token_secret(&encode_durable_state(&first)), Some([7; 16]));
+    assert_eq!(persisted_topology(&encode_durable_state(&first)).unwrap().token_secret, [7; 16]);
 }
 
 /// A node configured to bootstrap does so immediately, and a joining node never does.

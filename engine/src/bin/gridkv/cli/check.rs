@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 use gridkv_cluster::catalog::Catalog;
 use gridkv_cluster::model::token::database::KeyLabel;
-use gridkv_cluster::topology::consensus::persisted_token_secret;
+use gridkv_cluster::topology::consensus::persisted_topology;
 use gridkv_cluster::{Mutation, WallTime};
 use gridkv_core::types::btree;
 use gridkv_storage::directory::{Directory, SnapshotFiles, TOPOLOGY};
@@ -89,7 +89,7 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
 /// Reads the secret from which a cluster derives its tokens. A standalone node has none.
 fn read_token_secret(topology_file: &Path) -> Result<Option<[u8; 16]>, String> {
     match std::fs::read(topology_file) {
-        Ok(persisted) => Ok(persisted_token_secret(&persisted)),
+        Ok(persisted) => Ok(persisted_topology(&persisted).map(|it| it.token_secret)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(format!("cannot read {}: {error}", topology_file.display())),
     }
