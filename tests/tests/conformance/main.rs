@@ -17,6 +17,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::eventually;
 use gridkv_tests::node::Node;
 use gridkv_tests::redis::Redis;
+use gridkv_tests::server::ServerProcess;
 
 use self::cases::{CASES, Case};
 use self::exceptions::{Context, are_equivalent};
@@ -179,6 +180,16 @@ fn routes_agree_on_cold_keys() {
 #[ignore = "slow"]
 fn routes_agree_in_a_numbered_database() {
     check_node(&Node::on_two_cores(), 2, &sample_plan(1));
+}
+
+/// In a cluster, the periodic retry of blocked clients would hide a lost wake-up.
+#[test]
+#[ignore = "slow"]
+fn routes_agree_on_a_single_database_node() {
+    let node =
+        ServerProcess::start(&["--cores", "2", "--pinned", "false", "--database-0", "single"]);
+    let (server, plan) = (Server { addresses: vec![node.address], database: 0 }, sample_plan(5));
+    check(&server, Context::Node, &plan, reference(&plan));
 }
 
 #[test]

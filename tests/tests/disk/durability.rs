@@ -278,18 +278,17 @@ fn flush_waits_for_every_log() {
         wait_for("a shard is at capacity", || control.capacity_waiter_count() == 1);
         wait_for_replies(&node);
         assert!(client.has_no_input());
-        // The other shards are already empty. Later writes to them are not affected by the flush.
+        // Later requests see no part of the old data, and are not affected by the flush.
         let (mut other, mut reader) = (node.connect(), node.connect());
         for key in &keys {
-            wait_for("it is cleared", || reader.call(&["EXISTS", key]) == Value::Integer(0));
             other.send(&["SET", key, "later"]);
         }
-        assert_eq!(reader.call(&["EXISTS", &full]), Value::Integer(1));
+        reader.send(&["EXISTS", &full]);
         control.free_capacity();
         wait_for_replies(&node);
         assert!(client.has_no_input(), "it is not durable yet");
         control.resume_commits();
-        assert_eq!(client.reply(), ok());
+        assert_eq!((client.reply(), reader.reply()), (ok(), Value::Integer(0)));
         keys.iter().for_each(|_| assert_eq!(other.reply(), ok()));
         for key in &keys {
             assert_eq!(other.call(&["GET", key]), bulk("later"));

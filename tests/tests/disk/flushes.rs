@@ -13,13 +13,13 @@ use rustix::process::Signal;
 #[test]
 fn flushdb_outlasts_a_crash_and_resharding() {
     let (_root, path) = temp_path("data");
-    let mut node = ServerProcess::on_disk(&path, "--cores 2");
+    let mut node = ServerProcess::on_disk(&path, "--cores 2 --pinned false");
     fill_databases(&mut node.connect());
-    for (flushed, options) in [(&[1][..], "--cores 2"), (&[1, 0], "--cores 3")] {
+    for (flushed, cores) in [(&[1][..], 2), (&[1, 0], 3)] {
         flush_and_rewrite(&mut node.connect(), flushed[flushed.len() - 1]);
         node.signal(Signal::KILL);
         node.wait();
-        node = ServerProcess::on_disk(&path, options);
+        node = ServerProcess::on_disk(&path, &format!("--cores {cores} --pinned false"));
         assert_flushed(&mut node.connect(), flushed);
     }
     check_replies(&mut node.connect(), "DBSIZE => 4; SELECT 1; DBSIZE => 4");
