@@ -294,22 +294,18 @@ end
 
 function redis.debug() end
 
--- Luau does not say which function was nil, so the libraries remember the last name that they lacked.
+-- Luau does not say which function was nil, so `os`, which lacks most of its functions, remembers the last such name.
 
 local NAME_BYTES_MAX = 64
 local run_count, missing_name, missing_line, missing_run = helpers.run_count, nil, nil, nil
 
-local library_metatable = table.freeze({
+setmetatable(globals.os, table.freeze({
     __index = function(_, name)
         if type(name) == "string" and #name <= NAME_BYTES_MAX then
             missing_name, missing_line, missing_run = name, frame_info(2, "l"), run_count()
         end
     end,
-})
-
-for _, library in only(globals, "coroutine math os redis string table", {}) do
-    setmetatable(library, library_metatable)
-end
+}))
 
 -- Returns an error that a script has raised at `line`, in the words of Lua 5.1.
 local function with_missing_name(failure, line)
