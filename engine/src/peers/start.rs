@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gridkv_cluster::identity::{Credentials, Hello, Identity};
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::swim::{self, Swim};
-use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::{self, BootstrapMode, Consensus, LocalConfig};
+use gridkv_cluster::topology::{Member, Topology};
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::replication;
 use gridkv_net::ring::DataRing;
@@ -335,6 +335,22 @@ impl ClusterNode {
         };
         Ok(Control::new(setup, ring))
     }
+}
+
+/// Returns the last topology of a member that runs without its cluster. Its records have the tokens of that
+/// cluster, and may have been flushed there.
+pub(crate) fn salvaged_topology(config: &Config, directory: &Directory) -> Option<Topology> {
+    let path = directory.path().join(TOPOLOGY);
+    if !config.is_salvaging || config.cluster.address.is_some() || !path.exists() {
+        return None;
+    }
+    let topology = consensus::persisted_topology(&std::fs::read(path).unwrap_or_default());
+    if topology.is_none() {
+        tracing::warn!(
+            "the topology is unreadable; keys may seem missing, and flushed ones may return"
+        );
+    }
+    topology
 }
 
 fn data_error(path: &Path, source: std::io::Error) -> OpenError {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender};
 use gridkv_cluster::TokenKey;
-use gridkv_cluster::topology::Topology;
 use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
 use gridkv_storage::{DiskOptions, LossPolicy};
@@ -24,8 +23,6 @@ pub(crate) struct DataDir {
     sync_method: SyncMethod,
     space: SharedSpace,
     is_member: bool,
-    /// The last topology of a member that is being salvaged.
-    salvaged: Option<Topology>,
     /// True if the last attempt to record the progress has failed.
     is_progress_unrecorded: AtomicBool,
 }
@@ -90,15 +87,7 @@ impl DataDir {
             "data directory"
         );
         let (space, is_progress_unrecorded) = Default::default();
-        let salvaged = salvaged_topology(config, &directory);
-        Ok(Self {
-            directory,
-            sync_method: method,
-            space,
-            is_member,
-            salvaged,
-            is_progress_unrecorded,
-        })
+        Ok(Self { directory, sync_method: method, space, is_member, is_progress_unrecorded })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -139,12 +128,6 @@ impl DataDir {
     /// Returns true if the node starts as a member, which recovers lost writes from its peers.
     pub(crate) const fn is_member(&self) -> bool {
         self.is_member
-    }
-
-    /// Returns the last topology of a member that runs without its cluster. Its records have the tokens of
-    /// that cluster, and may have been flushed there.
-    pub(crate) const fn salvaged_topology(&self) -> Option<&Topology> {
-        self.salvaged.as_ref()
     }
 
     /// Records the progress of the shards in the manifest. Blocks on disk I/O.
@@ -202,26 +185,6 @@ fn check_membership(config: &Config, directory: &Directory) -> Result<(), OpenEr
          permanently lost, start with `--salvage` and take a snapshot"
     );
     Err(OpenError::Option { option: "cluster", problem })
-}
-
-#[cfg(feature = "node")]
-fn salvaged_topology(config: &Config, directory: &Directory) -> Option<Topology> {
-    if !config.is_salvaging || config.cluster.address.is_some() || !was_member(directory) {
-        return None;
-    }
-    let persisted = std::fs::read(directory.path().join(TOPOLOGY)).unwrap_or_default();
-    let topology = gridkv_cluster::topology::consensus::persisted_topology(&persisted);
-    if topology.is_none() {
-        tracing::warn!(
-            "the topology is unreadable; keys may seem to be missing, and flushed ones may return"
-        );
-    }
-    topology
-}
-
-#[cfg(not(feature = "node"))]
-const fn salvaged_topology(_: &Config, _: &Directory) -> Option<Topology> {
-    None
 }
 
 fn was_member(directory: &Directory) -> bool {

@@ -36,7 +36,7 @@ use crate::peers::catalog::SharedCatalog;
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
 use crate::peers::settings::AppliedSettings;
-use crate::peers::start::{ClusterNode, check_standalone};
+use crate::peers::start::{ClusterNode, check_standalone, salvaged_topology};
 use crate::peers::status::events::EventLog;
 use crate::peers::status::reports::Reports;
 use crate::runtime::data::DataDir;
@@ -101,6 +101,11 @@ impl Plugin for ServerPlugin {
         let guard: Option<Guard> = Some(Box::new(files));
         let mut resources = Resources { state, listeners: sockets, guard, ..Resources::default() };
         resources.core_listeners = core_ports.sockets;
+        if let Some(topology) = data.and_then(|it| salvaged_topology(config, it.directory())) {
+            resources.token_secret = Some(topology.token_secret);
+            // The recovery applies them.
+            resources.state.push(Arc::new(topology.flushes));
+        }
         if let Some(cluster) = cluster {
             resources.token_secret = cluster.persisted_token_secret();
             resources.cluster = Some(&ClusterOps);

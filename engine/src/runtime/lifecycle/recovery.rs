@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use gridkv_cluster::Instant;
+use gridkv_cluster::topology::Flushes;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::{Shard, Store};
 use gridkv_storage::backend::{RecoveryPoint, ShardMarkers};
@@ -102,8 +103,8 @@ impl Recovery {
             shard.resume_flushes()?;
             if is_replicated {
                 shard.complete_flushes(run_disk)?;
-            } else if let Some(topology) = data.salvaged_topology() {
-                shard.complete_cluster_flushes(&topology.flushes, run_disk)?;
+            } else if let Some(salvaged) = node.extension::<Flushes>() {
+                shard.complete_cluster_flushes(salvaged, run_disk)?;
             }
         }
         io.close_private_ring();

@@ -118,8 +118,7 @@ fn token_key(
     cluster_secret: Option<[u8; TokenKey::BYTES]>,
     data: Option<&DataDir>,
 ) -> TokenKey {
-    let salvaged_secret = || Some(data?.salvaged_topology()?.token_secret);
-    let cluster_key = cluster_secret.or_else(salvaged_secret).map(TokenKey::new);
+    let cluster_key = cluster_secret.map(TokenKey::new);
     let directory_key = || data.map(|data| data.directory().token_key());
     cluster_key
         .or_else(directory_key)
