@@ -100,18 +100,17 @@ impl ErrorCounts {
         self.counts[index.unwrap_or(CODES.len() - 1)] += u64::from(count);
         self.total += u64::from(count);
         if index.is_none()
-            && let Some(code) = custom_code(code)
+            && let Some(code) = Self::custom_code(code)
         {
             self.add_custom(code, count.into());
         }
     }
-}
 
-/// Returns `None` unless the code can be part of a field name of `INFO`.
-#[cfg(feature = "node")]
-fn custom_code(code: &[u8]) -> Option<CustomCode> {
-    let is_word = code.iter().all(|it| it.is_ascii_alphanumeric() || *it == b'_');
-    CustomCode::from(str::from_utf8(code).ok()?).ok().filter(|it| is_word && !it.is_empty())
+    /// Returns `None` unless the code can be part of a field name of `INFO`.
+    fn custom_code(code: &[u8]) -> Option<CustomCode> {
+        let is_word = code.iter().all(|it| it.is_ascii_alphanumeric() || *it == b'_');
+        CustomCode::from(str::from_utf8(code).ok()?).ok().filter(|it| is_word && !it.is_empty())
+    }
 }
 
 #[cfg(all(test, feature = "node"))]
@@ -119,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_of_scripts_are_named_up_to_a_limit() {
+    fn first_codes_of_scripts_are_named() {
         let (mut counts, mut sum) = (ErrorCounts::default(), ErrorCounts::default());
         counts.count("not:a-word");
         (0..=CUSTOM_COUNT_MAX).for_each(|number| counts.count(format!("CODE_{number} text")));

@@ -1,4 +1,4 @@
-//! `gridkv import`: copies the keys of a Redis or Valkey dump, append-only log or [live](super::live)
+//! `gridkv import`: copies the keys of a Redis or Valkey dump, append-only log or live
 //! server to a running node. For files:
 //!
 //! 1. Validate all input, so that nothing of a corrupt file is written.

@@ -1,6 +1,6 @@
 //! Writes whole keys to a node, and reports those that it cannot.
 //!
-//! A key is written exactly or not at all: with one request, or through [`Staging`]. Every request can
+//! A key is written exactly or not at all: with one request, or through `Staging`. Every request can
 //! be repeated after an unknown outcome. If existing keys are kept, such a repeated write may count
 //! its own key as one of them.
 

@@ -1,7 +1,7 @@
 //! `gridkv verify`: compares two live servers by value, expiry and consumer groups.
 //!
 //! Both are scanned. A key that differs is a *suspect*, because the target may only lag. It is read
-//! again until it matches, or until it has stayed the same on both sides for [`STABLE_TIME`].
+//! again until it matches, or until it has stayed the same on both sides for `STABLE_TIME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
