@@ -1,11 +1,10 @@
-//! Errors of key operations. Each variant documents whether the operation took effect.
+//! Errors of key operations, and the waits that are no errors. Each error documents whether the
+//! operation took effect.
 
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::topology::Refusal;
 use gridkv_cluster::wire::message::Reason;
 use gridkv_storage::ReadError;
-
-use crate::wait::Halt;
 
 pub(crate) type Result<T, E = Halt> = std::result::Result<T, E>;
 
@@ -194,6 +193,65 @@ pub enum Error {
     /// been applied.
     #[error("the core stopped while the call was in flight: its outcome is unknown")]
     Interrupted,
+}
+
+/// What a call needs before it is retried. It has changed nothing, or has remembered its progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// Records that are only on disk.
+    Disk,
+    /// Space that the store is freeing, in its write-ahead log or by eviction.
+    Space,
+    /// Keys that another transaction has locked.
+    Lock,
+    /// The current record of a replicated key.
+    Replicas,
+    /// A task slot, a permit or working memory.
+    Capacity,
+    /// A later event loop iteration, because its time slice is spent or it must run as a task.
+    Yield,
+}
+
+/// The reason why a call on a shard has returned no result. Only an [`Error`] can reach a client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Halt {
+    /// The call will be retried.
+    #[error("the call has to wait: {0:?}")]
+    Wait(Wait),
+    /// The call has failed.
+    #[error(transparent)]
+    Error(Error),
+}
+
+impl Halt {
+    /// Returns the error for a caller that cannot retry. A wait becomes [`Error::Busy`].
+    #[must_use]
+    pub fn into_error(self) -> Error {
+        match self {
+            Self::Wait(_) => Error::Busy,
+            Self::Error(error) => error,
+        }
+    }
+
+    /// Returns the error of a call that has been retried until it no longer waited.
+    #[must_use]
+    #[track_caller]
+    pub fn into_final_error(self) -> Error {
+        debug_assert!(matches!(self, Self::Error(_)), "a call has ended with {self:?}");
+        self.into_error()
+    }
+}
+
+impl From<Wait> for Halt {
+    fn from(wait: Wait) -> Self {
+        Self::Wait(wait)
+    }
+}
+
+impl From<Error> for Halt {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
 }
 
 /// The reason why an exactly-once call was rejected.

@@ -1,69 +1,8 @@
-//! What a call on a shard can wait for: a resource before it runs, and the write-ahead log before its
-//! reply is sent.
+//! The tickets that a call on a shard waits for before it runs, and the positions of the write-ahead log
+//! that its reply waits for.
 
 use gridkv_storage::{LogPosition, Ticket};
 use smallvec::SmallVec;
-
-use crate::error::Error;
-
-/// What a call needs before it is retried. It has changed nothing, or has remembered its progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
-    /// Records that are only on disk.
-    Disk,
-    /// Space that the store is freeing, in its write-ahead log or by eviction.
-    Space,
-    /// Keys that another transaction has locked.
-    Lock,
-    /// The current record of a replicated key.
-    Replicas,
-    /// A task slot, a permit or working memory.
-    Capacity,
-    /// A later event loop iteration, because its time slice is spent or it must run as a task.
-    Yield,
-}
-
-/// The reason why a call on a shard has returned no result. Only an [`Error`] can reach a client.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Halt {
-    /// The call will be retried.
-    #[error("the call has to wait: {0:?}")]
-    Wait(Wait),
-    /// The call has failed.
-    #[error(transparent)]
-    Error(Error),
-}
-
-impl Halt {
-    /// Returns the error for a caller that cannot retry. A wait becomes [`Error::Busy`].
-    #[must_use]
-    pub fn into_error(self) -> Error {
-        match self {
-            Self::Wait(_) => Error::Busy,
-            Self::Error(error) => error,
-        }
-    }
-
-    /// Returns the error of a call that has been retried until it no longer waited.
-    #[must_use]
-    #[track_caller]
-    pub fn into_final_error(self) -> Error {
-        debug_assert!(matches!(self, Self::Error(_)), "a call has ended with {self:?}");
-        self.into_error()
-    }
-}
-
-impl From<Wait> for Halt {
-    fn from(wait: Wait) -> Self {
-        Self::Wait(wait)
-    }
-}
-
-impl From<Error> for Halt {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
-}
 
 /// A ticket that a call must wait for before it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_lite::FutureExt as _;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::commands::embedded::{Current, Update};
-use gridkv_core::error::{Error, Outcome};
+use gridkv_core::error::{Error, Halt, Outcome};
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shards, Store, Versioned, View};
-use gridkv_core::wait::{Completed, DurablePoint, Halt};
+use gridkv_core::wait::{Completed, DurablePoint};
 
 use crate::api::handle::Handle;
 use crate::api::operations::shard::Shard;

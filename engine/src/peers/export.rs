@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::wire::call::{Call, ExportedKey};
 use gridkv_cluster::{NodeId, Token};
-use gridkv_core::error::{Error, try_map_all};
+use gridkv_core::error::{Error, Halt, try_map_all};
 use gridkv_core::rdb::{encode_entry, read_value};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::scan::replicated::ReplicatedStep;
 use gridkv_core::shard::{Key, Shards, View};
-use gridkv_core::wait::Halt;
 
 use super::calls::REPLY_BYTES_MAX;
 use super::scan::run_step_with;

@@ -8,10 +8,9 @@ use std::sync::atomic::Ordering;
 
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::exec::job::{Access, JobResult, once, retryable};
 use gridkv_core::shard::Shards;
-use gridkv_core::wait::Halt;
 
 use crate::runtime::mailbox::{CallTarget, Message};
 use crate::runtime::node::{CONTROL_CORE, Node};

@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use gridkv_core::IS_IN_CLOSURE;
 use gridkv_core::commands::embedded::{Current, Update};
-use gridkv_core::error::{Error, Outcome};
-use gridkv_core::wait::Halt;
+use gridkv_core::error::{Error, Halt, Outcome};
 use gridkv_storage::RemovalCause;
 
 /// The application's listener for expired and evicted keys.

@@ -1,12 +1,11 @@
 //! `LCS`: the longest common subsequence of two strings.
 
 use crate::account::working_memory::{self, MemoryUse};
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::exec::scope::TxnScope;
 use crate::exec::{integer, is_keyword};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
-use crate::wait::Halt;
 
 /// The number of cells between two pauses. Each takes about a unit of the work budget.
 const STEP_CELL_COUNT: usize = 16 << 10;

@@ -4,7 +4,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::name_of;
 
 use super::databases::parse_database;
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::exec::is_keyword;
 use crate::exec::scope::TxnScope;
 use crate::resp::Reply;
@@ -14,7 +14,6 @@ use crate::shard::{Key, Versioned};
 use crate::types::btree::open::assign_id;
 use crate::types::btree::pager::PageSource;
 use crate::types::write_as;
-use crate::wait::Halt;
 
 /// The number of pages that a long copy requests together.
 const READ_AHEAD_COUNT: u32 = 128;

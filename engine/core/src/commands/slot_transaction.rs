@@ -16,6 +16,7 @@ use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 use super::table::RULE_NAMES;
 use super::table::lookup;
 use crate::acl::User;
+use crate::error::{Halt, Wait};
 use crate::exec::job::Access;
 use crate::exec::requests::{Grouping, Request, run_requests};
 use crate::exec::scope::{Ending, PermissionCheck, Reach, TxnScope};
@@ -26,7 +27,6 @@ use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{RequestId, View};
-use crate::wait::{Halt, Wait};
 
 /// Precedes a watched key and its state.
 const WATCH: &[u8] = b"watch";

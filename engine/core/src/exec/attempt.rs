@@ -29,14 +29,13 @@ use super::large_write::Division;
 use super::task::{Step, Task};
 use crate::account::WorkBudget;
 use crate::account::working_memory::{Grant, OnShortage};
-use crate::error::{Error, Result, try_map_all};
+use crate::error::{Error, Halt, Result, Wait, try_map_all};
 use crate::reply_to::PartOutcome;
 use crate::root::Id;
 use crate::shard::view::stepped_batch::SteppedBatch;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
 use crate::shard::view::task_reads::{Exchange, LOADING_BYTES_MAX, Read, Usage};
 use crate::shard::{Key, Role, Shards, View};
-use crate::wait::{Halt, Wait};
 
 /// A step validates at least this many reads, however short the time slice is.
 const VALIDATED_COUNT_MIN: usize = 4;

@@ -25,12 +25,12 @@ use super::effects::Effects;
 use super::job::Access;
 use super::key_use::AccessSpec;
 use super::scope::TxnScope;
+use crate::error::Halt;
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Key, Role, View};
-use crate::wait::Halt;
 
 /// The Redis version that the server reports to clients and scripts. redis-py disables its
 /// client-side cache for earlier versions.

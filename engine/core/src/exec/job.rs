@@ -10,12 +10,11 @@ use gridkv_cluster::{Token, Version};
 
 use super::attempt::{Detached, Work};
 use super::equivalent::{EquivalentCommand, OwnedArgs};
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::reply_to::PartOutcome;
 use crate::resp::Value;
 use crate::shard::view::task_reads::Read;
 use crate::shard::{Shards, View};
-use crate::wait::Halt;
 
 /// How a job accesses keys. This determines whether it goes through replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

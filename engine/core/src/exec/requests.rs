@@ -50,7 +50,7 @@ pub(crate) struct RequestsOutcome {
 
 /// Runs requests and appends their replies to `out`.
 ///
-/// Any error aborts all of them. After [`Halt::Wait`](crate::wait::Halt::Wait), they must run as
+/// Any error aborts all of them. After [`Halt::Wait`](crate::error::Halt::Wait), they must run as
 /// a task.
 pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     scope: &mut TxnScope<'_>,

@@ -10,14 +10,13 @@ use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
 use crate::account::WorkBudget;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine;
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::pubsub::changed::ChangedKeys;
 use crate::pubsub::{Entry, TopicKind};
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::{Failure, Result as CommandResult};
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Role, View};
-use crate::wait::Halt;
 
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;

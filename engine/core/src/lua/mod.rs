@@ -46,13 +46,12 @@ use self::stack::Stack;
 use self::values::ReplyWriter;
 use crate::account::WorkBudget;
 use crate::coroutine;
-use crate::error::Error;
+use crate::error::{Error, Wait};
 use crate::exec::text;
 use crate::program::{Program, digest};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::shard::view::task_reads::Link;
-use crate::wait::Wait;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;

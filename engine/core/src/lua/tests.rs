@@ -7,6 +7,7 @@ use gridkv_storage::MemoryStorage;
 use crate::account::{RequestLimits, WorkBudget};
 use crate::clock::ManualClock;
 use crate::commands::table::find;
+use crate::error::Halt;
 use crate::exec::attempt::{Attempt, Detached, Work};
 use crate::exec::scope::Reach;
 use crate::exec::transaction::Transaction;
@@ -17,7 +18,6 @@ use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
 use crate::shard::{Layout, ShardOptions, Shards, View};
-use crate::wait::Halt;
 
 const TOO_SLOW: &str =
     "-ERR the script exceeded its time limit and was rolled back (script_timeout)|";

@@ -24,7 +24,7 @@ use super::Core;
 use super::disk_queue::{QueueId, QueuedWork};
 use super::stalls::{Awaited, StallTimer, StuckWork};
 use crate::account::WorkBudget;
-use crate::error::Error;
+use crate::error::{Error, Wait};
 use crate::exec::job::Access;
 use crate::resp::failure::Failure;
 use crate::shard::sequencer::Decision;
@@ -36,7 +36,7 @@ use crate::transaction::execution::{
     TxnMessage, Vote,
 };
 use crate::transaction::locks::{BranchId, Locks, Waiter};
-use crate::wait::{DurablePoints, ShardTicket, ShardTickets, Wait, add_hold};
+use crate::wait::{DurablePoints, ShardTicket, ShardTickets, add_hold};
 
 /// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,7 +15,7 @@ use super::slot_order::delayed_by;
 use super::{Core, CoreOutput, PartRequest};
 use crate::account::WorkBudget;
 use crate::commands::embedded::{Call, Operation, Output};
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::exec::attempt::{Attempt, Work};
 use crate::exec::job::{Access, Job};
 use crate::exec::request::{Request, RequestHeader};
@@ -26,7 +26,7 @@ use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::{Key, Shard, Shards, View};
 use crate::transaction::locks::{Locks, Waiter};
-use crate::wait::{Completed, DurablePoint, DurablePoints, Halt, HoldState};
+use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
 #[inline(always)]

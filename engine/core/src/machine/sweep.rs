@@ -17,14 +17,13 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Token};
 
 use super::Core;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, Wait};
 use crate::exec::job::{Access, Job};
 use crate::root::Id;
 use crate::shard::{Shard, Shards};
 use crate::types::btree::orphans::{
     Cursor, Deletion, delete_orphans, discover_owners, try_resolve,
 };
-use crate::wait::Wait;
 
 /// Maximum number of steps in flight on one core, and per event loop iteration.
 const STEP_COUNT_MAX: usize = 32;

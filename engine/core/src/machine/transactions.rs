@@ -18,7 +18,7 @@ use super::core_forwarding::TransactionBatch;
 use super::requests::must_wait;
 use super::{Core, CoreOutput};
 use crate::account::ChargeGuard;
-use crate::error::{Error, Outcome};
+use crate::error::{Error, Halt, Outcome};
 use crate::exec::Command;
 use crate::exec::job::{Access, Job};
 use crate::exec::scope::{PermissionCheck, Reach, TxnScope, commit_or_abort};
@@ -30,7 +30,7 @@ use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
 use crate::shard::{Key, View};
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
-use crate::wait::{Completed, Halt};
+use crate::wait::Completed;
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
 /// path would be wasted.

@@ -8,9 +8,9 @@ use gridkv_cluster::topology::Flushes;
 use gridkv_cluster::{Instant, Now, Version};
 
 use super::Replication;
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::shard::Shards;
-use crate::wait::{Halt, ShardTicket};
+use crate::wait::ShardTicket;
 
 /// Delay before retrying to clear a store whose disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -5,6 +5,7 @@ use gridkv_cluster::quorum::{ClientId, Level};
 use gridkv_storage::prefetch;
 
 use super::client_order::OrderingKey;
+use crate::error::Halt;
 use crate::exec::Flag;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, Job};
@@ -12,7 +13,6 @@ use crate::exec::request::Request;
 use crate::reply_to::PartOutcome;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::{DryRun, Effect};
-use crate::wait::Halt;
 
 /// A request with the result of its last run, which is held until the replicas have confirmed it.
 pub(super) enum ReplicatedRequest {

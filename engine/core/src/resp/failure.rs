@@ -5,8 +5,7 @@ use std::fmt;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::message::Reason;
 
-use crate::error::{Error, Outcome};
-use crate::wait::{Halt, Wait};
+use crate::error::{Error, Halt, Outcome, Wait};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
 

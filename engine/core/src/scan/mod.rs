@@ -12,9 +12,9 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Token, ValueType};
 use gridkv_storage::{KeyOrder, KeyRange, Lookup};
 
+use crate::error::Halt;
 use crate::root::type_name;
 use crate::shard::{CURSOR_OMITTED_BITS as OMITTED_BITS, Shards};
-use crate::wait::Halt;
 
 /// The number of index slots that one step examines.
 pub const STEP_INDEX_SLOTS: usize = 256;

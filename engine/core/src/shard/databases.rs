@@ -5,9 +5,8 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_storage::{Entry, Reporting, Stats, Step};
 
 use super::{Shard, Store};
-use crate::error::Result;
+use crate::error::{Result, Wait};
 use crate::root::PageKey;
-use crate::wait::Wait;
 
 /// The bits of a token that the cursor of a client cannot represent.
 pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;

@@ -17,8 +17,7 @@ use gridkv_storage::{Eviction, LogPosition};
 use super::markers::{RunDisk, lane_write};
 use super::view::write_set::KeyWrite;
 use super::{Shard, Store};
-use crate::error::Result;
-use crate::wait::Halt;
+use crate::error::{Halt, Result};
 
 /// The state of a shard's flushes, apart from that of its store.
 #[derive(Default)]

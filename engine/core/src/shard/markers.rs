@@ -28,8 +28,8 @@ use gridkv_storage::{Durability, LogPosition};
 use super::sequencer::{Decision, Sequencer};
 use super::view::write_set::KeyWrite;
 use super::{Role, Shard, Store};
-use crate::error::{Error, Result};
-use crate::wait::{Halt, HoldState};
+use crate::error::{Error, Halt, Result};
+use crate::wait::HoldState;
 
 /// A shard syncs its markers after this long or this many, whatever its durability. Once they are
 /// irrevocable, it logs a horizon, so that no loss of another shard can roll it far back.

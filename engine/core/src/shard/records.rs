@@ -10,9 +10,8 @@ use gridkv_storage::{
 
 use super::{Key, Role, SMALL_VALUE_BYTES, Shard, Store};
 use crate::account::WorkBudget;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::ChangedKeys;
-use crate::wait::{Halt, Wait};
 
 /// Maximum total size of the values that a transaction requests from disk at once.
 const READ_BATCH_BYTES_MAX: usize = 256 << 20;

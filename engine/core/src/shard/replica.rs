@@ -12,10 +12,10 @@ use gridkv_storage::replica::Response;
 use gridkv_storage::{HeadKey, LogPosition, OnDisk, ReadError, Reserve};
 
 use super::{Key, Role, Shard, Store};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
-use crate::wait::{Halt, ShardTicket};
+use crate::wait::ShardTicket;
 
 /// Maximum number of records that one merge waits for concurrently.
 const MERGE_WAIT_COUNT_MAX: usize = 256;

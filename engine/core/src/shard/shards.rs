@@ -9,8 +9,9 @@ use smallvec::SmallVec;
 
 use super::{Shard, ShardOptions, Store, View};
 use crate::account::WorkBudget;
+use crate::error::Halt;
 use crate::pubsub::changed::ChangedKeys;
-use crate::wait::{DurablePoint, DurablePoints, Halt, HoldState, ShardTicket, ShardTickets};
+use crate::wait::{DurablePoint, DurablePoints, HoldState, ShardTicket, ShardTickets};
 
 /// The number of records that are prefetched together.
 const PREFETCH_COUNT: usize = 32;

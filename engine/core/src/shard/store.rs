@@ -19,8 +19,8 @@ use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_storage::{Durability, LogPosition, Lookup, Ticket};
 
 use super::{Key, Shard};
-use crate::error::{Error, Result};
-use crate::wait::{DurablePoint, Halt, ShardTicket, ShardTickets, Wait};
+use crate::error::{Error, Halt, Result, Wait};
+use crate::wait::{DurablePoint, ShardTicket, ShardTickets};
 
 /// Maximum number of keys that a call may wait for at once. It requests the remaining ones when it
 /// is retried.

@@ -14,13 +14,12 @@ use gridkv_storage::backend::Reservation;
 use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
-use crate::error::{Error, Result, try_map_all};
+use crate::error::{Error, Halt, Result, Wait, try_map_all};
 use crate::root::Id;
 use crate::shard::sequencer::{Decision, ShardIds};
 use crate::shard::view::stepped_batch::{SteppedBatch, write_work};
 use crate::shard::view::write_set::KeyWrite;
 use crate::shard::{Key, Role, Shard, Shards, Store};
-use crate::wait::{Halt, Wait};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;

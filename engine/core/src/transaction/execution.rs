@@ -28,7 +28,7 @@ use super::commit::{Commit, PREFETCH_COUNT};
 use super::locks::BranchId;
 use crate::account::Resource;
 use crate::account::working_memory::{Grant, OnShortage};
-use crate::error::Error;
+use crate::error::{Error, Halt, Wait};
 use crate::exec::attempt::Work;
 use crate::exec::job::{Access, Job};
 use crate::exec::requests::is_late;
@@ -43,7 +43,6 @@ use crate::shard::view::task_reads::{
 };
 use crate::shard::view::write_set::{KeyWrite, SMALL_TRANSACTION_BYTES};
 use crate::shard::{Shard, Shards, View, flush_write};
-use crate::wait::{Halt, Wait};
 
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;

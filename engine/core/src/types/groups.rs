@@ -16,8 +16,7 @@ use std::ops::{Range, RangeInclusive};
 use super::btree::Direction;
 use super::stream::{Stream, StreamId};
 use super::{Buffer, concat, span, take, try_visit};
-use crate::error::{Error, Result};
-use crate::wait::Halt;
+use crate::error::{Error, Halt, Result};
 
 const NAMES: usize = 1;
 const PENDING: usize = 2;

@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use super::btree::{Collection, Direction};
 use super::{span, try_visit, window};
-use crate::error::Result;
-use crate::wait::Halt;
+use crate::error::{Halt, Result};
 
 const ELEMENTS: usize = 0;
 

@@ -28,12 +28,11 @@ pub(crate) use self::list::List;
 pub(crate) use self::set::{Members, Set, Strings};
 pub(crate) use self::sorted_set::{Cut, SortedSet};
 pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::root::Kind;
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, View};
 use crate::types::hash::write_hash;
-use crate::wait::Halt;
 
 /// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another
 /// type, and show an absent key as empty.

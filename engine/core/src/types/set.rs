@@ -17,11 +17,10 @@ use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
 use super::reference::Reference;
 use super::{Buffer, take, try_visit};
 use crate::coroutine::paced;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View};
 use crate::types::btree::open::read_collection;
-use crate::wait::Halt;
 
 pub(super) const MEMBERS: usize = 0;
 /// The approximate time of a visit without its pages, in nanoseconds.

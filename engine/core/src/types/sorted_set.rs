@@ -16,9 +16,8 @@ use super::reference::Reference;
 use super::set::{MEMBERS, Members, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
 use crate::coroutine::{paced, sort_by};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::root::Kind;
-use crate::wait::Halt;
 
 const ORDER: usize = 1;
 const SIGN: u64 = 1 << 63;

@@ -12,8 +12,7 @@ use std::ops::{Range, RangeInclusive};
 
 use super::btree::{Collection, Direction};
 use super::{Buffer, concat, take, try_visit};
-use crate::error::{Error, Result};
-use crate::wait::Halt;
+use crate::error::{Error, Halt, Result};
 
 const ENTRIES: usize = 0;
 const LONG_LENGTH: u8 = u8::MAX;

@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::{ShardRange, Token};
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::failure::Failure;
@@ -27,7 +27,6 @@ use crate::runtime::mailbox::Message;
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::state::CoreState;
 use gridkv_core::shard::View;
-use gridkv_core::wait::Halt;
 
 /// A handle to an open engine. Cloning is cheap, and all clones on all threads use the same engine.
 ///

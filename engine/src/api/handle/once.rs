@@ -3,14 +3,13 @@
 use gridkv_core::commands::embedded::hashes::HashWrite;
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::{Call, Current, Update};
-use gridkv_core::error::{Error, OnceRefusal};
+use gridkv_core::error::{Error, Halt, OnceRefusal};
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{RequestId, SetOptions, SetOutcome};
 
 use super::Handle;
 use crate::runtime::closure::{self, Guarded};
 use gridkv_core::shard::View;
-use gridkv_core::wait::Halt;
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
 ///

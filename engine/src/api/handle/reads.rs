@@ -7,7 +7,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now, ValueType, WallTime};
 use gridkv_core::commands::embedded::{Call, Output};
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Versioned};
 use gridkv_storage::Record;
@@ -17,7 +17,6 @@ use crate::api::plugin::ApiState;
 use crate::api::value::ValueGuard;
 use crate::clock::wall_time;
 use gridkv_core::shard::View;
-use gridkv_core::wait::Halt;
 
 impl Handle {
     /// Returns the value of `key`.

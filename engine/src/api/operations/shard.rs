@@ -8,9 +8,8 @@ use gridkv_cluster::{ShardRange, Version, WallTime};
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::strings::{StringRead, StringWrite};
 use gridkv_core::commands::embedded::{Call, Current, EntryId, Update};
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View};
-use gridkv_core::wait::Halt;
 use gridkv_storage::Stats;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 

@@ -12,12 +12,11 @@ use std::task::{Context, Poll, ready};
 
 use futures_lite::{Stream, StreamExt as _, stream};
 use gridkv_cluster::Token;
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::exec::job;
 use gridkv_core::exec::job::JobResult;
 use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
 use gridkv_core::shard::Shards;
-use gridkv_core::wait::Halt;
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;

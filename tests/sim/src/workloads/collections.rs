@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::ClientSlot;
+use gridkv_core::error::Halt;
 use gridkv_core::root::Kind;
 use gridkv_core::shard::View;
 use gridkv_core::types::btree::open::{
     collection_kind, read_collection, replace_collection, update_collection,
 };
 use gridkv_core::types::btree::{Collection, Direction};
-use gridkv_core::wait::Halt;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The tag of all calls on the collection.

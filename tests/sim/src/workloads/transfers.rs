@@ -9,9 +9,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::error::{Error, Outcome};
+use gridkv_core::error::{Error, Halt, Outcome};
 use gridkv_core::shard::View;
-use gridkv_core::wait::Halt;
 
 use crate::workloads::collections;
 use crate::world::World;

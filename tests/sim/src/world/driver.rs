@@ -13,7 +13,7 @@ use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::account::working_memory::WorkingMemory;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Halt};
 use gridkv_core::exec::equivalent::OwnedArgs;
 use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::exec::request::RequestHeader;
@@ -25,7 +25,6 @@ use gridkv_core::replication::{Replication, ReplicationOutput, ReplicationSetup}
 use gridkv_core::reply_to::{LinkId, PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, Layout, SetOptions, Shard, ShardOptions, Shards};
-use gridkv_core::wait::Halt;
 use gridkv_storage::{Durability, Storage};
 
 use crate::options::{Backend, Options};

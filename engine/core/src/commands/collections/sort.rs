@@ -5,13 +5,12 @@ use gridkv_cluster::model::token::database::Database;
 use super::algebra::collector;
 use super::*;
 use crate::commands::table::lookup;
-use crate::error::Error;
+use crate::error::{Error, Halt};
 use crate::root::Kind;
 use crate::shard::view::task_reads::Usage;
 use crate::types::btree::open::collection_kind;
 use crate::types::hash::read_field;
 use crate::types::{List, Members, SortedSet, window};
-use crate::wait::Halt;
 
 /// The number of elements whose patterns are fetched together.
 const READ_AHEAD_COUNT: usize = 1_024;

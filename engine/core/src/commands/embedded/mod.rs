@@ -25,10 +25,9 @@ pub use self::call::{Call, Effect, Operation};
 pub use self::output::{End, EntryId, FieldMap, Output, PendingEntry, Scored, StreamEntry};
 pub use self::update::{Current, Update};
 use crate::account::Quota;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::types::btree::Direction;
 use crate::types::window;
-use crate::wait::Halt;
 
 /// The arguments that follow the key.
 type Args<'a> = &'a [&'a [u8]];

@@ -25,11 +25,10 @@ use gridkv_cluster::WallTime;
 use super::sorted_sets::scored;
 use super::streams::add;
 use super::{Args, End, EntryId, Output, exactly};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::exec::parse_number;
 use crate::shard::{Key, View};
 use crate::types::{Cut, EntryFields, Group, SortedSet, Stream, StreamId, span};
-use crate::wait::Halt;
 
 const GROUP: &[u8] = b"queue";
 const PAYLOAD: &[u8] = b"payload";

@@ -8,10 +8,9 @@ use gridkv_cluster::WallTime;
 
 use super::{Args, End, EntryId, MALFORMED, Output, PendingEntry, StreamEntry};
 use super::{collect, count_changes, exactly, pairs};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::types::btree::Direction;
 use crate::types::{EntryFields, Group, Pending, Stream, StreamId, window};
-use crate::wait::Halt;
 
 /// The memory charged for a field of an entry, in addition to its length.
 const FIELD_BYTES: usize = 32;

@@ -9,11 +9,10 @@ use super::output::VersionParts;
 use super::{Args, Output, exactly};
 #[cfg(doc)]
 use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Halt, Result};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Condition, Expiry, Key, SetOptions, SetOutcome, Versioned, View};
 use crate::types::set_expiry;
-use crate::wait::Halt;
 
 /// A read of a string, or of a key of any type.
 #[derive(Clone, Debug, PartialEq)]

@@ -11,10 +11,9 @@
 use std::ops::Range;
 
 use super::{Args, End, MALFORMED, Output, exactly};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::types::btree::Direction;
 use crate::types::{SortedSet, span, window};
-use crate::wait::Halt;
 
 /// A page of a range ends with the entry that takes it above this size.
 const PAGE_BYTES_MAX: usize = 256 << 10;

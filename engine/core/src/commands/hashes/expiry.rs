@@ -8,13 +8,13 @@ use smallvec::SmallVec;
 use super::{ReplyBudget, Result, live_count, reply_with_fields};
 use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
+use crate::error::Wait;
 use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::Expiry;
 use crate::types::hash::large::Selection;
 use crate::types::hash::{Edit, Field, edit_hash, read_hash};
-use crate::wait::Wait;
 
 type Args<'w> = &'w [&'w [u8]];
 

@@ -10,7 +10,7 @@ use smallvec::smallvec;
 use super::collections::Quota;
 use super::strings::{add_floats, len_to_i64, parse_float};
 use crate::coroutine::{checkpoint, paced, pause};
-use crate::error::Error;
+use crate::error::{Error, Halt, Wait};
 use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::glob;
 use crate::resp::failure::{Failure, Result};
@@ -19,7 +19,6 @@ use crate::types::hash::large::{POSITION_END, Selection, Summary, position};
 use crate::types::hash::{
     Edit, Field, Fields, edit_hash, increment_field, read_field, read_hash, visit_hash,
 };
-use crate::wait::{Halt, Wait};
 
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;

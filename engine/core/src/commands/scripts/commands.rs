@@ -9,6 +9,7 @@ use crate::commands::databases::{is_anchor, parse_database, qualify};
 use crate::commands::table::lookup;
 use crate::commands::wait::WaitRequest;
 use crate::commands::{listing, monitor};
+use crate::error::Wait;
 use crate::exec::job::Access;
 use crate::exec::scope::{TxnScope, run_request};
 use crate::exec::transaction::Args;
@@ -18,7 +19,6 @@ use crate::program::Program;
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::Role;
-use crate::wait::Wait;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
 const LINEAR_SEARCH_MAX: usize = 32;

@@ -12,7 +12,7 @@ use super::host::SlotHost;
 use crate::account::WorkBudget;
 use crate::commands::table::resolve;
 use crate::coroutine::paced;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::exec::arguments::Arguments;
 use crate::exec::attempt::{Attempt, Detached, Work, batch_work, is_long_reply};
 use crate::exec::requests::KeyRequest;
@@ -22,7 +22,6 @@ use crate::resp::failure::Failure;
 use crate::root::Paging;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Shards, View};
-use crate::wait::{Halt, Wait};
 
 impl SlotHost<'_> {
     /// Runs a command, and keeps or undoes its writes. Returns the version that it has read or

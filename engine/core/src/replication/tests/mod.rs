@@ -22,6 +22,7 @@ use super::*;
 use crate::account::RequestLimits;
 use crate::account::working_memory::WorkingLimits;
 use crate::clock::ManualClock;
+use crate::error::Halt;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use crate::exec::request::RequestHeader;
@@ -32,7 +33,6 @@ use crate::machine::{Core, CoreOutput, CoreSetup};
 use crate::reply_to::{LinkId, ReplyPosition};
 use crate::resp::Protocol;
 use crate::shard::{Layout, ShardOptions, View};
-use crate::wait::Halt;
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(2),

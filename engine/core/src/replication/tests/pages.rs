@@ -1,10 +1,10 @@
 //! Tests of collections that closures change at followers.
 
 use super::*;
+use crate::error::Halt;
 use crate::root::Kind;
 use crate::shard::view::write_set::WriteSet;
 use crate::types::btree::open::{collection_kind, read_collection, replace_collection};
-use crate::wait::Halt;
 
 /// Fills a list with `byte` unless it exists, and returns its first byte.
 fn create_or_read(view: &mut View, key: &[u8], byte: u8) -> Result<u8, Halt> {

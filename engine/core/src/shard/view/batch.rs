@@ -18,11 +18,10 @@ use super::task_reads::Usage;
 use super::write_set::WriteSet;
 use super::{Overlay, View};
 use crate::KEY_BYTES_MAX;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::root::Paging;
 use crate::shard::records::RecordDecoder;
 use crate::shard::{Key, Store};
-use crate::wait::{Halt, Wait};
 
 /// Further missing keys are requested when the command is retried.
 const MISSING_BYTES_MAX: usize = 1 << 20;

@@ -3,7 +3,7 @@
 //!
 //! In a cluster, a command runs on its shard as on a single node, but the shard has an overlay that
 //! supplies the known record and captures the write. A command that reads before the record is
-//! known returns [`Halt::Wait`](crate::wait::Halt::Wait), as if its value were on disk, and is retried once the cluster
+//! known returns [`Halt::Wait`](crate::error::Halt::Wait), as if its value were on disk, and is retried once the cluster
 //! has returned the record. The write is serialized here for the replicas and the sync log.
 
 use gridkv_cluster::model::mutation::{self, Archive};
@@ -12,10 +12,9 @@ use gridkv_storage::Record;
 
 use super::task_reads::Usage;
 use super::{Overlay, Source, View};
-use crate::error::Result;
+use crate::error::{Result, Wait};
 use crate::shard::Key;
 use crate::shard::records::RecordDecoder;
-use crate::wait::Wait;
 
 /// The effect of a dry run.
 #[derive(Clone, Debug)]

@@ -35,9 +35,9 @@ use self::suspension::{Copies, STEP_WORK, TimeSlice};
 use self::write_set::WriteSet;
 use super::{Key, Role, Shard, ShardOptions, Store};
 use crate::account::WorkBudget;
-use crate::error::{Error, Result, try_map_all};
+use crate::error::{Error, Halt, Result, Wait, try_map_all};
 use crate::pubsub::changed::ChangedKeys;
-use crate::wait::{Completed, Halt, Wait};
+use crate::wait::Completed;
 
 #[expect(clippy::large_enum_variant, reason = "the large one is on the path of every request")]
 enum Source {

@@ -22,9 +22,8 @@ use gridkv_cluster::model::token::hidden;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::{Overlay, View};
-use crate::error::{Error, OnceRefusal, Result};
+use crate::error::{Error, Halt, OnceRefusal, Result};
 use crate::shard::{Key, Role};
-use crate::wait::Halt;
 
 /// Retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.

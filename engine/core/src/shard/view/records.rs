@@ -14,11 +14,10 @@ use super::{Overlay, Source, View};
 use crate::KEY_BYTES_MAX;
 use crate::account::WorkBudget;
 use crate::account::working_memory::{self, MemoryUse};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::ChangedKeys;
 use crate::root::content_version;
 use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
-use crate::wait::{Halt, Wait};
 
 /// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.

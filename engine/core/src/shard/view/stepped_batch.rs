@@ -39,7 +39,7 @@ impl SteppedBatch {
         self.0.is_empty()
     }
 
-    /// Applies the next writes, and frees their values. Returns [`Halt::Wait`](crate::wait::Halt::Wait)
+    /// Applies the next writes, and frees their values. Returns [`Halt::Wait`](crate::error::Halt::Wait)
     /// until all are applied.
     pub(crate) fn step(&mut self, view: &mut View, writes: &mut [KeyWrite]) -> Result<()> {
         let (mut mutations, mut work) = (Vec::new(), 0);

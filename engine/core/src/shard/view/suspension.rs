@@ -10,9 +10,8 @@ use super::task_reads::{Link, Read, TaskReads, Usage};
 use super::write_set::KeyWrite;
 use super::{Source, TaskLimits, View};
 use crate::coroutine;
-use crate::error::Result;
+use crate::error::{Halt, Result};
 use crate::shard::{DRIFT_MAX, Key, Store};
-use crate::wait::Halt;
 
 /// The time slice of an attempt and of a step, in the units of the work budget: about 500 pages.
 pub(crate) const STEP_WORK: usize = 4 << 20;

@@ -19,10 +19,9 @@ use rustc_hash::FxHashMap;
 use super::View;
 use crate::account::working_memory::{self, Grant, OnShortage};
 use crate::coroutine;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::root::PageKey;
 use crate::shard::{Key, Store};
-use crate::wait::{Halt, Wait};
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;

@@ -23,10 +23,9 @@ use super::{Overlay, View};
 use crate::account::Quota;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine::{checkpoint, paced};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::root::{is_maintained, set_content_version};
 use crate::shard::{Key, Role};
-use crate::wait::Halt;
 
 /// A transaction may always hold this many bytes of values.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;

@@ -41,9 +41,8 @@ pub use self::verify::is_intact;
 pub use self::visit::Direction;
 use self::visit::within;
 use crate::account::Quota;
-use crate::error::{Error, Result, try_map_all};
+use crate::error::{Error, Halt, Result, try_map_all};
 pub use crate::root::{Kind, type_name};
-use crate::wait::Halt;
 
 /// The number of trees in a collection.
 pub const TREE_COUNT: usize = 3;

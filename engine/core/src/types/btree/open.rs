@@ -9,13 +9,12 @@ use smallvec::SmallVec;
 use super::Collection;
 use super::pager::{PAGE_WORK, PageSource, Pager};
 use crate::account::Quota;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
 use crate::shard::view::kept_pages::KeptPages;
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
-use crate::wait::{Halt, Wait};
 
 const SPARE_COUNT_MAX: usize = 8;
 

@@ -6,10 +6,9 @@ use gridkv_cluster::{Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
 use super::open::maintain_collection;
-use crate::error::Result;
+use crate::error::{Result, Wait};
 use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
 use crate::shard::{Key, Role, Store, View};
-use crate::wait::Wait;
 
 /// The number of pages that one step deletes.
 const STEP_PAGE_COUNT: u32 = 256;

@@ -48,7 +48,7 @@ const SEARCHES_PER_CHARGE: usize = 64;
 
 /// The store of a collection's pages.
 pub(crate) trait PageSource {
-    /// Returns the value of a page. After [`Halt::Wait`](crate::wait::Halt::Wait), further pages may be requested.
+    /// Returns the value of a page. After [`Halt::Wait`](crate::error::Halt::Wait), further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
 
     /// Returns the pages that earlier commands have left open.
@@ -79,7 +79,7 @@ pub(crate) trait PageSource {
         Ok(())
     }
 
-    /// Makes the reads of missing pages return [`Halt::Wait`](crate::wait::Halt::Wait) until
+    /// Makes the reads of missing pages return [`Halt::Wait`](crate::error::Halt::Wait) until
     /// [`PageSource::fetch_deferred`]. Returns false if they already do, or if reads never wait.
     fn defer_reads(&mut self) -> bool {
         false

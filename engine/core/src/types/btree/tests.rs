@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 
 use super::*;
+use crate::error::Wait;
 use crate::root::PageKey;
-use crate::wait::Wait;
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 

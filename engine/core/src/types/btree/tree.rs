@@ -17,9 +17,8 @@ use std::ops::Range;
 use super::Collection;
 use super::node::{Cell, Cells, Field, PREFIX_BYTES, intact, key_prefix};
 use super::pager::{HEAD, NEW, READ_AHEAD_PAGE_BYTES_MAX};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, Wait};
 use crate::root::Link;
-use crate::wait::Wait;
 
 /// A larger node is split.
 pub(super) const NODE_BYTES: usize = 2_048;

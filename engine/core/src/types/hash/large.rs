@@ -17,12 +17,11 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::account::Quota;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::root::{decode_time, encode_time};
 use crate::types::btree::node::intact;
 use crate::types::btree::{Collection, Direction};
 use crate::types::hash::{Edit, Field, Fields};
-use crate::wait::Halt;
 
 const FIELDS: usize = 0;
 const EXPIRIES: usize = 1;

@@ -15,11 +15,10 @@ pub use self::edit::{Edit, Splice};
 use self::large::{Selection, Summary};
 pub use self::small::{Field, Fields};
 use super::btree::open::Mode;
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View, parse_integer};
 use crate::types::btree::open::{replace_collection, update_collection, with_collection};
-use crate::wait::Halt;
 
 /// The size up to which a hash stays a single value.
 const SMALL_HASH_BYTES: usize = 8 << 10;

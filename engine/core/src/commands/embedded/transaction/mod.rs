@@ -25,13 +25,12 @@ use gridkv_cluster::{Token, TokenKey};
 
 use super::strings::{StringRead, StringWrite, Test};
 use super::{Call, Effect, Operation, Output};
-use crate::error::{Error, Result};
+use crate::error::{Error, Halt, Result};
 use crate::exec::job::{
     Access, Job, JobHeader, JobResult, LockPlan, ReplicationHooks, retryable_with_key,
 };
 use crate::shard::view::task_reads::{Read, Usage};
 use crate::shard::{Key, View};
-use crate::wait::Halt;
 
 /// The keys of further calls are locked when they are used.
 const DECLARED_CALL_COUNT_MAX: usize = 4_096;
