@@ -414,6 +414,9 @@ def are_same(words, ours, theirs, seconds):
             return True
         if words[0] in ("KEYS", "HKEYS", "HVALS", "HRANDFIELD"):
             return sorted(ours) == sorted(theirs)
+        if words[0] == "LCS":
+            # A script returns the fields of a map in any order.
+            return dict(zip(ours[::2], ours[1::2])) == dict(zip(theirs[::2], theirs[1::2]))
         if words[0] == "HGETALL":
             return sorted(zip(ours[::2], ours[1::2])) == sorted(zip(theirs[::2], theirs[1::2]))
         if words[0].endswith(("TTL", "EXPIRETIME")):

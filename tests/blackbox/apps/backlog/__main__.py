@@ -20,6 +20,8 @@ from harness import BLACKBOX, CORES, PATIENT, UNTUNED, Cluster, Failure, expect,
 SOURCES = BLACKBOX / "apps/backlog"
 PROGRAMS = {path.stem.removesuffix("_backlog"): path for path in sorted(SOURCES.glob("*_backlog.*"))}
 APPS = {path.stem.removesuffix("_app") for path in BLACKBOX.glob("apps/programs/*_app.*")}
+# This program uses two of the other libraries.
+APPS -= {"presence"}
 SETUPS = ["node", "restart", "kill"]
 
 
