@@ -250,6 +250,10 @@ KNOWN = {
             for source in sources_of(it)
         )
     ),
+    "The error for WATCH or MULTI within MULTI has the wording of Redis.": (
+        lambda it: it.ours in ("ERR WATCH inside MULTI is not allowed", "ERR MULTI calls can not be nested")
+        and str(it.theirs).endswith("not allowed inside a transaction")
+    ),
     "EXEC with arguments is refused like any command, and does not end the transaction.": (
         lambda it: it.ours == "ERR wrong number of arguments for 'exec' command"
     ),
