@@ -50,6 +50,31 @@ pub(crate) struct ServerPlugin {
     pub(crate) transports: Registry,
 }
 
+/// Adds the resources of a node that is configured for a cluster.
+fn add_cluster(
+    resources: &mut Resources,
+    config: &Config,
+    server: Arc<ServerNode>,
+    cluster: ClusterNode,
+) -> Result<(), OpenError> {
+    resources.token_secret = cluster.persisted_token_secret();
+    resources.cluster = Some(&ClusterOps);
+    let adopted = super::catalog::adopted_entries(&server);
+    let install = Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
+    let catalog = SharedCatalog::open(&cluster, install)?;
+    catalog.update(|_| adopted);
+    resources.state.push(Arc::new(catalog));
+    resources.state.push(Arc::<AppliedSettings>::default());
+    if !config.cluster.otlp.is_empty() {
+        let collector =
+            crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());
+        let failed = |problem| OpenError::Option { option: "otlp", problem };
+        resources.state.push(Arc::new(collector.map_err(failed)?));
+    }
+    resources.state.push(Arc::new(cluster));
+    Ok(())
+}
+
 impl Plugin for ServerPlugin {
     fn open(
         &self,
@@ -101,28 +126,13 @@ impl Plugin for ServerPlugin {
         let guard: Option<Guard> = Some(Box::new(files));
         let mut resources = Resources { state, listeners: sockets, guard, ..Resources::default() };
         resources.core_listeners = core_ports.sockets;
-        if let Some(topology) = data.and_then(|it| salvaged_topology(config, it.directory())) {
+        if let Some(cluster) = cluster {
+            add_cluster(&mut resources, config, server, cluster)?;
+        } else if let Some(topology) = data.and_then(|it| salvaged_topology(config, it.directory()))
+        {
             resources.token_secret = Some(topology.token_secret);
             // The recovery applies them.
             resources.state.push(Arc::new(topology.flushes));
-        }
-        if let Some(cluster) = cluster {
-            resources.token_secret = cluster.persisted_token_secret();
-            resources.cluster = Some(&ClusterOps);
-            let adopted = super::catalog::adopted_entries(&server);
-            let install =
-                Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
-            let catalog = SharedCatalog::open(&cluster, install)?;
-            catalog.update(|_| adopted);
-            resources.state.push(Arc::new(catalog));
-            resources.state.push(Arc::<AppliedSettings>::default());
-            if !config.cluster.otlp.is_empty() {
-                let collector =
-                    crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());
-                let failed = |problem| OpenError::Option { option: "otlp", problem };
-                resources.state.push(Arc::new(collector.map_err(failed)?));
-            }
-            resources.state.push(Arc::new(cluster));
         }
         Ok(resources)
     }
