@@ -28,6 +28,8 @@ use crate::types::btree::orphans::{
 /// Maximum number of steps in flight on one core, and per event loop iteration.
 const STEP_COUNT_MAX: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// A member reclaims a flush only after this long, so that it does not delay the messages that complete it.
+const RECLAIM_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy)]
 enum Step {
@@ -112,8 +114,14 @@ impl Core {
         }
         ready.extend(delayed.drain(..delayed.partition_point(|it| it.0 <= now)).map(|it| it.1));
         for shard in self.shards.iter_mut() {
-            if shard.take_reclamation() {
-                ready.push_back(Step::Reclaim(shard.range().first()));
+            if !shard.take_reclamation() {
+                continue;
+            }
+            let (step, at) = (Step::Reclaim(shard.range().first()), now + RECLAIM_DELAY);
+            if self.replication.is_none() || shard.is_disk_full() || shard.is_low_on_space() {
+                ready.push_back(step);
+            } else {
+                delayed.insert(delayed.partition_point(|it| it.0 <= at), (at, step));
             }
         }
         let suspect = |shards: &Shards| shards.iter().find_map(|it| it.owners.pop_suspect());
