@@ -630,4 +630,5 @@ fn rollback_restores_a_value_that_was_never_loaded() {
     let mut store = open(&directory, Tombstones::Drop);
     store.roll_back(version(2).timestamp..=version(2).timestamp).unwrap();
     assert_eq!(value_of(&mut *store, b"long", START), Some(value));
+    assert_eq!(store.accepted(token_of(b"long"), b"long").version(), Ok(version(1)));
 }
