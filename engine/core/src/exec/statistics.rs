@@ -56,6 +56,7 @@ fn error_code(reply: &[u8]) -> Option<&[u8]> {
 impl Statistics {
     /// Counts a command of a script, which is `None` if it is unknown.
     #[inline]
+    #[cfg(feature = "scripts")]
     pub(crate) fn on_script_call(&mut self, command: Option<&'static Command>, reply: &[u8]) {
         let has_failed = self.count_error(reply);
         if let Some(command) = command {
