@@ -23,7 +23,7 @@ use crate::transaction::split::{check_slots, is_isolated};
 /// An upper bound on what a store adds to a key or a value.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
-/// How a request runs.
+/// How a request outside `MULTI` runs. The same request can take other routes on a node and in a cluster.
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
     /// On the core that owns its only key.
@@ -51,7 +51,7 @@ pub(super) enum Route {
     Rejected(Failure),
 }
 
-/// How a transaction runs.
+/// How a transaction runs. Only `Split` can be without isolation.
 #[derive(Debug, PartialEq)]
 pub(super) enum TransactionRoute {
     /// Atomically on this node.
