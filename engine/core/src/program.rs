@@ -42,6 +42,13 @@ impl Function {
     }
 }
 
+/// Returns whether a script may write according to its shebang line, or `None` if it has none.
+pub(crate) fn declares_writes(script: &[u8]) -> Option<bool> {
+    let line = script.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
+    let mut words = line.split(|byte| byte.is_ascii_whitespace() || b"=,".contains(byte));
+    Some(!words.any(|word| word == b"no-writes"))
+}
+
 /// Returns the SHA-1 of a script in hexadecimal.
 pub fn digest(script: &[u8]) -> String {
     format!("{:x}", Sha1::digest(script))

@@ -11,7 +11,9 @@ use gridkv::collections::EntryId;
 use gridkv::{End, Error, Handle};
 use gridkv_core::resp::Value;
 
-use crate::client::{Client, encode_line, error_text, numbered_keys, scan_with, text, variadic};
+use crate::client::{
+    Client, encode_line, error_text, flatten, numbered_keys, scan_with, text, variadic,
+};
 use crate::{assert_contains, wait_for};
 
 /// Checks that `WATCH` notices the expiry of a hash field, although the hash keeps its version.
@@ -205,6 +207,70 @@ pub fn check_events(client: &mut Client, subscriber: &mut Client) {
     subscriber.cmd_ok("CONFIG SET notify-keyspace-events Eg");
     check_replies(client, "SET k v; COPY k j => 1");
     assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:copy_to j");
+    check_new_key_events(client, subscriber);
+}
+
+/// Checks that the class `n` reports each new key once, on each route.
+fn check_new_key_events(client: &mut Client, subscriber: &mut Client) {
+    subscriber.cmd_ok("CONFIG SET notify-keyspace-events En");
+    let members: Vec<_> = (0..50_000).map(|it| it.to_string()).collect();
+    for (database, prefix) in [(0, "a"), (11, "b")] {
+        client.cmd_ok(&format!("SELECT {database}"));
+        let routes = [
+            vec!["SET # v".to_owned()],
+            vec!["INCR #".to_owned()],
+            vec!["MULTI".to_owned(), "RPUSH # v".to_owned(), "EXEC".to_owned()],
+            vec!["EVAL redis.call('set',KEYS[1],1) 1 #".to_owned()],
+            // This one runs as a task.
+            vec![format!("SADD # {}", members.join(" "))],
+        ];
+        for (number, requests) in routes.iter().enumerate() {
+            let key = format!("{prefix}{number}");
+            for request in requests.iter().chain(requests) {
+                client.call(&request.replace('#', &key).split(' ').collect::<Vec<_>>());
+            }
+            let expected = format!("pmessage __key* __keyevent@{database}__:new {key}");
+            assert_eq!(subscriber.reply_text(), expected);
+        }
+    }
+    subscriber.cmd_ok("CONFIG SET notify-keyspace-events Eg");
+}
+
+/// Checks changes of subscriptions within `MULTI`, also of more names than one step processes.
+pub fn check_queued_subscriptions(subscriber: &mut Client, publisher: &mut Client) {
+    subscriber.cmd("HELLO 3");
+    check_replies(
+        subscriber,
+        "MULTI => OK; SUBSCRIBE a => QUEUED; SET k v => QUEUED; PSUBSCRIBE a* => QUEUED;
+         EXEC => subscribe a 1 OK psubscribe a* 2;
+         MULTI => OK; UNSUBSCRIBE a => QUEUED; PING => QUEUED; EXEC => unsubscribe a 1 PONG",
+    );
+    check_replies(publisher, "PUBLISH a message => 1");
+    assert_eq!(subscriber.reply_text(), "pmessage a* a message");
+
+    // As in Valkey, the confirmations of a command with several names follow the array.
+    let names = numbered_keys(3_000);
+    subscriber.cmd_ok("MULTI");
+    subscriber.call(&variadic("SUBSCRIBE", &names));
+    subscriber.cmd("UNSUBSCRIBE");
+    subscriber.cmd("EXEC");
+    let confirmations: Vec<_> = (2..2 * names.len()).map(|_| subscriber.reply_text()).collect();
+    assert_eq!(confirmations[names.len() - 3], format!("subscribe {} 3001", names[2_999]));
+    assert!(confirmations.last().is_some_and(|it| it.ends_with(" 1")));
+    check_replies(subscriber, "PING => PONG");
+}
+
+/// Checks that only the scripts that write fail while `min-replicas-to-write` is not met.
+pub fn check_scripts_without_replicas(client: &mut Client) {
+    for (script, expected) in [
+        ("return redis.call('exists', KEYS[1]) + 10", "1"),
+        ("#!lua flags=allow-stale,no-writes\nreturn 1", "1"),
+        ("#!lua\nreturn 1", "NOREPLICAS"),
+        ("return redis.call('set', KEYS[1], 1)", "NOREPLICAS"),
+        ("return redis.pcall('set', KEYS[1], 1).err", "NOREPLICAS"),
+    ] {
+        assert_contains(&flatten(&client.call(&["EVAL", script, "1", "k"])), &[expected]);
+    }
 }
 
 /// Checks the embedded API for collections. Writes through `one` are read through `other`.

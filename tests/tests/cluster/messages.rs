@@ -1,6 +1,7 @@
 //! Pub/sub and client-side caching in a cluster.
 
 use gridkv_tests::checks::check_events;
+use gridkv_tests::checks::check_queued_subscriptions;
 use gridkv_tests::checks::{monitor_of, monitored_until};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -117,6 +118,13 @@ fn keyspace_events_reach_another_node_once() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());
     check_events(&mut client, &mut subscriber);
+}
+
+#[test]
+fn queued_subscriptions_reach_other_nodes() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut subscriber, mut publisher] = [0, 1].map(|node| cluster.members[node].connect());
+    check_queued_subscriptions(&mut subscriber, &mut publisher);
 }
 
 /// The keys have different leaders. A monitor sees the clients of its own node.

@@ -1,7 +1,7 @@
 //! `WAIT`, `WAITAOF` and `min-replicas-to-write` in a cluster.
 
 use gridkv_cluster::wire::VERSION_MIN;
-use gridkv_tests::checks::wait_for_blocked;
+use gridkv_tests::checks::{check_scripts_without_replicas, wait_for_blocked};
 use gridkv_tests::client::{Client, encode_line, flatten};
 use gridkv_tests::cluster::{Cluster, Spec};
 
@@ -72,6 +72,7 @@ fn min_replicas_counts_reachable_members() {
     client.cmd_ok("SET k 1");
     cluster.kill_and_detect(&[2]);
     client.assert_error("SET k 2", "NOREPLICAS");
+    check_scripts_without_replicas(&mut client);
     client.cmd_ok("CONFIG SET min-replicas-to-write 1");
     assert_eq!(client.cmd_text("INCR k"), "2");
 }

@@ -1,6 +1,6 @@
 //! Settings and `INFO` fields that have their names from Redis.
 
-use gridkv_tests::checks::wait_for_blocked;
+use gridkv_tests::checks::{check_scripts_without_replicas, wait_for_blocked};
 use gridkv_tests::client::{encode_line, error_text, report_field};
 use gridkv_tests::node::Node;
 
@@ -56,9 +56,10 @@ fn min_replicas_rejects_writes_but_not_reads() {
     let (mut client, mut queued) = (node.connect(), node.connect());
     queued.pipeline(["MULTI", "SET k 1"].map(str::to_owned));
     client.cmd_ok("CONFIG SET min-replicas-to-write 1");
-    for line in ["SET k 2", "FLUSHALL", "BLPOP l 0", "EVAL return(1) 0", "GRIDKV ONCE id INCR k"] {
+    for line in ["SET k 2", "FLUSHALL", "BLPOP l 0", "GRIDKV ONCE id INCR k"] {
         client.assert_error(line, "NOREPLICAS");
     }
+    check_scripts_without_replicas(&mut client);
     let error = error_text(&queued.cmd("EXEC"));
     assert!(error.starts_with("EXECABORT") && error.contains("NOREPLICAS"), "{error}");
     assert_eq!(["GET k", "EVAL_RO return(1) 0"].map(|it| client.cmd_text(it)), ["-", "1"]);

@@ -1,7 +1,7 @@
 //! Tests of clients that subscribe to keyspace notifications.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::{check_events, check_replies};
+use gridkv_tests::checks::{check_events, check_queued_subscriptions, check_replies};
 use gridkv_tests::client::{
     Client, ReadEnd, bulk, error_text, numbered_keys, simple, text, variadic,
 };
@@ -113,11 +113,9 @@ fn subscriptions_are_limited_only_by_memory() {
 }
 
 #[test]
-fn subscription_cannot_be_queued() {
+fn subscriptions_can_be_queued() {
     let node = Node::on_two_cores();
-    let mut client = node.connect();
-    client.cmd("MULTI");
-    assert!(client.cmd_error("SUBSCRIBE news").contains("not allowed"));
+    check_queued_subscriptions(&mut node.connect(), &mut node.connect());
 }
 
 #[test]

@@ -314,6 +314,7 @@ impl Suspended {
         let output = execution.output.as_mut().expect("the task has completed");
         let output = output.as_mut().map_err(|error| error.clone())?;
         let part = output.result.0;
+        execution.task.report_recorded(view);
         if execution.division.is_some() {
             output
                 .writes
@@ -342,12 +343,13 @@ impl Suspended {
 impl Execution {
     fn new(view: &mut View, work: Detached) -> Result<Self> {
         let isolation = view.batch.slot().map_or(Isolation::Queue, Isolation::Leader);
-        let task = Task::new(view, isolation, |view| {
+        let mut task = Task::new(view, isolation, |view| {
             let mut reply = Vec::new();
             let part = work(view, &mut reply);
             assert!(part != PartOutcome::Wait, "a task waits for its records instead of failing");
             (part, reply)
         })?;
+        task.inherit_recording(view);
         let (now, flushed_at) = (view.now(), view.flushed_at());
         Ok(Self {
             task,

@@ -6,6 +6,8 @@
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
 
+use std::collections::VecDeque;
+
 use gridkv_cluster::model::token::hidden::is_hidden;
 
 use super::{Command, Flag, Options, is_keyword};
@@ -35,23 +37,78 @@ const CLASSES: &[(&str, u8)] = &[
     ("stream", b't'),
 ];
 
-/// Starts recording the writes of a command if its events are wanted. After true, call [`finish`].
-#[inline]
-pub(crate) fn start(changed: &ChangedKeys, command: &Command) -> bool {
-    let is_wanted = changed.directory().wants_events()
+/// Where a command runs: a view, the shards of a core, or the scope of a transaction.
+pub(crate) trait EventSink {
+    fn changed_keys(&self) -> &ChangedKeys;
+
+    /// Accepts the encoded events of a command whose reply ends `out`.
+    fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>);
+}
+
+impl EventSink for View {
+    #[inline]
+    fn changed_keys(&self) -> &ChangedKeys {
+        self.changed_keys()
+    }
+
+    fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {
+        if self.is_in_batch() || self.is_dry_run() {
+            published::attach(out, &entries);
+        } else {
+            self.changed_keys().events.borrow_mut().extend(entries);
+        }
+    }
+}
+
+/// The result of a handler.
+pub(crate) trait HandlerResult {
+    /// Returns false if the command has failed or has to wait.
+    fn has_succeeded(&self) -> bool;
+}
+
+impl HandlerResult for PartOutcome {
+    fn has_succeeded(&self) -> bool {
+        matches!(self, Self::Reply | Self::Count(_))
+    }
+}
+
+impl<T, E> HandlerResult for Result<T, E> {
+    fn has_succeeded(&self) -> bool {
+        self.is_ok()
+    }
+}
+
+/// Runs the handler of a request or of one of its parts, and sends its events. Every route that can
+/// have events calls its handlers through this hook. `run` appends the reply to `out`.
+#[inline(always)]
+pub(crate) fn observe<S: EventSink, T: HandlerResult>(
+    sink: &mut S,
+    command: &Command,
+    args: &[&[u8]],
+    out: &mut Vec<u8>,
+    run: impl FnOnce(&mut S, &mut Vec<u8>) -> T,
+) -> T {
+    let is_wanted = sink.changed_keys().directory().wants_events()
         && command.has(Flag::Write)
         // The commands within these have their own events.
         && !command.is_script()
         && !command.has(Flag::Internal);
     if is_wanted {
-        changed.writes.replace(Some(Vec::new()));
+        sink.changed_keys().writes.replace(Some(Vec::new()));
     }
-    is_wanted
+    let start = out.len();
+    let result = run(sink, out);
+    if is_wanted {
+        let reply = result.has_succeeded().then(|| &out[start..]);
+        let entries = finish(sink.changed_keys(), command, args, reply);
+        sink.send_events(entries, out);
+    }
+    result
 }
 
-/// Returns the encoded events of a request, or of one of its parts. `reply` is `None` if it failed.
+/// Ends the recording, and returns the encoded events. `reply` is `None` if the command has failed.
 #[cold]
-pub(crate) fn finish(
+fn finish(
     changed: &ChangedKeys,
     command: &Command,
     args: &[&[u8]],
@@ -60,44 +117,6 @@ pub(crate) fn finish(
     let mut writes = changed.writes.take().unwrap_or_default();
     writes.retain(|it| !is_hidden(&it.key));
     reply.map(|reply| encode(command, args, reply, &writes)).unwrap_or_default()
-}
-
-/// Runs a single-key part of a request outside a transaction, and sends its events.
-#[inline(always)]
-pub(crate) fn with_part(
-    view: &mut View,
-    command: &Command,
-    args: &[&[u8]],
-    out: &mut Vec<u8>,
-    run: impl FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome,
-) -> PartOutcome {
-    let (has_events, start) = (start(view.changed_keys(), command), out.len());
-    let part = run(view, out);
-    if has_events {
-        finish_part(view, command, args, part, (out, start));
-    }
-    part
-}
-
-/// Sends the events of a part whose reply starts at offset `start` of `out`.
-#[cold]
-pub(super) fn finish_part(
-    view: &View,
-    command: &Command,
-    args: &[&[u8]],
-    part: PartOutcome,
-    (out, start): (&mut Vec<u8>, usize),
-) {
-    let entries = finish(view.changed_keys(), command, args, reply_of(part, &out[start..]));
-    if view.is_in_batch() || view.is_dry_run() {
-        published::attach(out, &entries);
-    } else {
-        view.changed_keys().events.borrow_mut().extend(entries);
-    }
-}
-
-fn reply_of(part: PartOutcome, out: &[u8]) -> Option<&[u8]> {
-    matches!(part, PartOutcome::Reply | PartOutcome::Count(_)).then_some(out)
 }
 
 /// Attaches the event of a forwarded `DEL`, whose result has no room for it, to the empty `reply`.
@@ -139,11 +158,35 @@ fn main_event(command: &Command, has: impl Fn(&str) -> bool) -> (u8, &'static st
     (class, name)
 }
 
+/// Encodes the events of one command. The first event of a new key follows the event `new`.
+struct EventEncoder<'a> {
+    entries: Vec<u8>,
+    /// The new keys that have no event yet, in the order of their events.
+    created: VecDeque<&'a [u8]>,
+}
+
+impl<'a> EventEncoder<'a> {
+    fn new(command: &Command, writes: &'a [Write]) -> Self {
+        // Valkey deletes the key that these commands replace.
+        let recreates = matches!(command.name, "copy" | "rename" | "restore");
+        let is_new = |write: &&Write| write.is_new || (recreates && !write.is_deletion);
+        let created = writes.iter().filter(is_new).map(|it| &*it.key).collect();
+        Self { entries: Vec::new(), created }
+    }
+
+    fn emit(&mut self, class: u8, name: &str, key: &[u8]) {
+        // A moved key exists under its new name before the event of its old name.
+        let is_first = |new: &mut &[u8]| *new == key || name.ends_with("_from");
+        if let Some(key) = self.created.pop_front_if(is_first) {
+            Event { class: b'n', name: b"new", key }.encode(&mut self.entries);
+        }
+        Event { class, name: name.as_bytes(), key }.encode(&mut self.entries);
+    }
+}
+
 fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> Vec<u8> {
-    let mut entries = Vec::new();
-    let mut emit = |class, name: &str, key: &[u8]| {
-        Event { class, name: name.as_bytes(), key }.encode(&mut entries);
-    };
+    let mut encoder = EventEncoder::new(command, writes);
+    let mut emit = |class, name: &str, key: &[u8]| encoder.emit(class, name, key);
     let options = options(command, args);
     let has = |option: &str| options.iter().any(|it| is_keyword(it, option));
     let (class, name) = main_event(command, has);
@@ -159,7 +202,7 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
         streams.for_each(|it| emit(class, "xgroup-createconsumer", &it.key));
     }
     if name.is_empty() || is_unchanged || writes.is_empty() {
-        return entries;
+        return encoder.entries;
     }
     let is_emptied =
         || writes.iter().rfind(|it| it.key == args[1]).is_some_and(|it| it.is_deletion);
@@ -184,7 +227,7 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
                 && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has);
             // Only the removal of the last element has an event before that of the deletion.
             let removes_elements = !matches!(class, b'g' | b'$') && !name.ends_with("store");
-            for Write { key, is_deletion, detail } in writes {
+            for Write { key, is_deletion, detail, .. } in writes {
                 let sets_expiry = sets_expiry && *detail != Some(Detail::KeptExpiry);
                 match name {
                     "smove" => emit(class, if key == args[1] { "srem" } else { "sadd" }, key),
@@ -204,5 +247,5 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
             }
         }
     }
-    entries
+    encoder.entries
 }

@@ -106,7 +106,7 @@ impl Request {
     /// Runs the command in one step, and appends the reply to `out`.
     pub(crate) fn run(&self, view: &mut View, out: &mut Vec<u8>) -> PartOutcome {
         self.with_args(|args| {
-            events::with_part(view, self.command, args, out, |view, out| {
+            events::observe(view, self.command, args, out, |view, out| {
                 self.command.run_part(view, self.token, args, out, self.protocol)
             })
         })

@@ -9,10 +9,12 @@ use gridkv_cluster::Token;
 use super::arguments::Arguments;
 use super::attempt::{Attempt, Detached, Work};
 use super::command::fail_part;
+use super::events::{self, EventSink};
 use super::scope::{Ending, TxnScope, commit_or_abort, run_request};
 use super::transaction::Watch;
 use super::{Command, Flag};
 use crate::error::Result;
+use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
 use crate::shard::view::write_set::SMALL_TRANSACTION_BYTES;
@@ -137,19 +139,27 @@ impl KeyRequest<'_> {
         out: &mut Vec<u8>,
     ) -> PartOutcome {
         let (Self { command, token, args, .. }, start_len) = (self, out.len());
-        let has_events = super::events::start(shards.changed_keys(), command);
-        let part = attempt.run(shards, token, &mut self, out);
-        let part = part.unwrap_or_else(|error| fail_part(&error.into(), out, start_len));
-        if has_events {
-            super::events::finish_part(
-                shards.by_token(token),
-                command,
-                args,
-                part,
-                (out, start_len),
-            );
-        }
-        part
+        events::observe(&mut KeyOwner { shards, token }, command, args, out, |owner, out| {
+            let part = attempt.run(owner.shards, token, &mut self, out);
+            part.unwrap_or_else(|error| fail_part(&error.into(), out, start_len))
+        })
+    }
+}
+
+/// The shard that owns `token`, among the shards of its core.
+struct KeyOwner<'a> {
+    shards: &'a mut Shards,
+    token: Token,
+}
+
+impl EventSink for KeyOwner<'_> {
+    #[inline]
+    fn changed_keys(&self) -> &ChangedKeys {
+        self.shards.changed_keys()
+    }
+
+    fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {
+        self.shards.by_token(self.token).send_events(entries, out);
     }
 }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
+use super::events::{self, EventSink};
 use super::statistics::Statistics;
-use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
+use super::{Command, Flag, KeyOp, ReplySink, Run, text};
 use crate::account::WorkBudget;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine;
@@ -20,6 +21,11 @@ use crate::shard::{Key, Role, View};
 
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
+
+/// The error of a write while `min_replicas` is not met.
+pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+pub(crate) const READ_ONLY_SCRIPT: &str =
+    "ERR Write commands are not allowed from read-only scripts.";
 
 /// The permissions of the user that runs a script.
 pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
@@ -185,8 +191,9 @@ impl<'s> TxnScope<'s> {
 
     /// Returns an error if the running script may not send this request.
     pub(crate) fn script_denial(&mut self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
-        if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
-            let text = "ERR Write commands are not allowed from read-only scripts.";
+        let script = self.script?;
+        if script.has(Flag::ReadOnly) && command.has(Flag::Write) {
+            let text = if script.has(Flag::Internal) { NO_REPLICAS } else { READ_ONLY_SCRIPT };
             return Some(Failure::text(text));
         }
         let reason = self.permissions?.denial(command, args)?;
@@ -243,10 +250,6 @@ impl<'s> TxnScope<'s> {
         Ok(audience.receivers().cluster)
     }
 
-    fn changed_keys(&self) -> &ChangedKeys {
-        self.view.changed_keys()
-    }
-
     pub(crate) fn budget(&self) -> &WorkBudget {
         self.view.budget()
     }
@@ -256,6 +259,17 @@ impl<'s> TxnScope<'s> {
             return Key { bytes, token: known.token };
         }
         self.view.key(bytes)
+    }
+}
+
+impl EventSink for TxnScope<'_> {
+    #[inline]
+    fn changed_keys(&self) -> &ChangedKeys {
+        self.view.changed_keys()
+    }
+
+    fn send_events(&mut self, entries: Vec<u8>, _: &mut Vec<u8>) {
+        self.published.extend(entries);
     }
 }
 
@@ -320,13 +334,9 @@ pub(crate) fn run_request(
         Run::MultiKey(run) => {
             let outer_script = scope.script;
             scope.script = if command.is_script() { Some(command) } else { outer_script };
-            let has_events = events::start(scope.changed_keys(), command);
-            let result =
-                scope.with_role(command.role(), |it| run(it, args, &mut Reply::new(out, protocol)));
-            if has_events {
-                let reply = result.is_ok().then(|| &out[start_len..]);
-                scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
-            }
+            let result = events::observe(scope, command, args, out, |scope, out| {
+                scope.with_role(command.role(), |it| run(it, args, &mut Reply::new(out, protocol)))
+            });
             scope.script = outer_script;
             let ending = result.map(|()| Ending::Completed).or_else(|failure| {
                 out.truncate(start_len);
@@ -356,13 +366,9 @@ fn run_part(
     out: &mut Vec<u8>,
 ) -> Result<PartOutcome, Halt> {
     let start_len = out.len();
-    let has_events = events::start(scope.changed_keys(), command);
-    let sink = ReplySink { out, protocol, value: None };
-    let result = command.try_part(scope.view, token, args, sink);
-    if has_events {
-        let reply = result.is_ok().then(|| &out[start_len..]);
-        scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
-    }
+    let result = events::observe(scope, command, args, out, |scope, out| {
+        command.try_part(scope.view, token, args, ReplySink { out, protocol, value: None })
+    });
     result.or_else(|failure| {
         out.truncate(start_len);
         scope.fail(failure, Reply::new(out, protocol)).map(|_| PartOutcome::Failed)

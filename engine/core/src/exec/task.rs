@@ -103,6 +103,18 @@ impl<T: 'static> Task<T> {
         })
     }
 
+    /// Makes the task record its writes if the running command has keyspace events.
+    pub(crate) fn inherit_recording(&mut self, view: &View) {
+        self.recorded = view.changed_keys().writes.borrow().as_ref().map(|_| Vec::new()).into();
+    }
+
+    /// Passes the recorded writes to the running command. Its commit reports them without their details.
+    pub(crate) fn report_recorded(&self, view: &View) {
+        if let Some(writes) = &mut *view.changed_keys().writes.borrow_mut() {
+            writes.extend(self.recorded.borrow().iter().flatten().cloned());
+        }
+    }
+
     /// Releases the slot and the permit of a task that will not run again.
     pub(super) fn release_resources(&mut self) {
         drop((self.slot.take(), self.permit.take()));

@@ -262,12 +262,22 @@ impl Transaction {
 
     /// Returns the arguments of a request, including the command name.
     pub fn args(&self, index: usize) -> Args<'_> {
+        self.args_from(index, 0).collect()
+    }
+
+    /// Like [`Transaction::args`], from position `start` on.
+    #[inline]
+    pub(crate) fn args_from(
+        &self,
+        index: usize,
+        start: usize,
+    ) -> impl ExactSizeIterator<Item = &[u8]> {
         let first = index.checked_sub(1).map_or(0, |previous| self.requests[previous].args_end);
         let arg = |number: usize| {
             let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
             &self.bytes[start..self.ends[number]]
         };
-        (first..self.requests[index].args_end).map(arg).collect()
+        (first + start..self.requests[index].args_end).map(arg)
     }
 
     /// Sets the reply of a request that does not run with the others, because it has already run or

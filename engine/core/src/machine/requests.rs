@@ -88,7 +88,7 @@ impl Core {
             && self.shards.owns(token)
         {
             let run = |shard: &mut View| {
-                events::with_part(shard, command, args, sink.out, |shard, out| {
+                events::observe(shard, command, args, sink.out, |shard, out| {
                     command.run_part(shard, token, args, out, sink.protocol)
                 })
             };

@@ -57,10 +57,12 @@ impl Timers {
 }
 
 /// The effect of a command on one key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) key: Vec<u8>,
     pub(crate) is_deletion: bool,
+    /// True if the key had no value. Known only if [`ChangedKeys::records_new_keys`].
+    pub(crate) is_new: bool,
     pub(crate) detail: Option<Detail>,
 }
 
@@ -142,13 +144,14 @@ impl ChangedKeys {
         if let Some(writes) = &mut *self.writes.borrow_mut()
             && !is_hidden(mutation.key)
         {
-            let mut detail = None;
+            let (mut detail, mut is_new) = (None, false);
             while let Some(last) = writes.pop_if(|it| it.key == mutation.key || is_hidden(&it.key))
             {
                 detail = detail.or(last.detail);
+                is_new |= last.is_new;
             }
             let (key, is_deletion) = (mutation.key.to_vec(), mutation.value.is_none());
-            writes.push(Write { key, is_deletion, detail });
+            writes.push(Write { key, is_deletion, is_new: is_new && !is_deletion, detail });
         }
     }
 
@@ -156,7 +159,25 @@ impl ChangedKeys {
     pub(crate) fn on_detail(&self, detail: Detail) {
         if let Some(writes) = &mut *self.writes.borrow_mut() {
             let key = gridkv_cluster::model::token::hidden::PREFIX.to_vec();
-            writes.push(Write { key, is_deletion: false, detail: Some(detail) });
+            writes.push(Write { key, is_deletion: false, is_new: false, detail: Some(detail) });
+        }
+    }
+
+    /// Returns true if the running command must call [`Self::on_new_key`].
+    #[inline]
+    pub(crate) fn records_new_keys(&self) -> bool {
+        self.directory.wants_new_keys() && self.writes.borrow().is_some()
+    }
+
+    /// Reports that the next write creates `key`.
+    pub(crate) fn on_new_key(&self, key: &[u8]) {
+        if let Some(writes) = &mut *self.writes.borrow_mut() {
+            writes.push(Write {
+                key: key.to_vec(),
+                is_deletion: false,
+                is_new: true,
+                detail: None,
+            });
         }
     }
 

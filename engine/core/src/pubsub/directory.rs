@@ -45,6 +45,8 @@ const TOPIC_OVERHEAD_BYTES: usize = 32;
 pub(super) const KIND_COUNT: usize = 6;
 /// The name of the only topic of [`TopicKind::Changes`].
 pub(super) const CHANGES_NAME: &[u8] = b"";
+/// The name of the topic of [`TopicKind::Events`] that asks for the class `n`. It carries no message.
+pub(super) const NEW_KEYS_NAME: &[u8] = b"new";
 
 /// Returns the size that a topic adds to an update.
 pub(super) const fn update_bytes(topic: &Topic) -> usize {
@@ -268,6 +270,7 @@ pub struct Directory {
     /// True if a client of any node uses client-side caching, waits for a key or wants events.
     is_observed: AtomicBool,
     wants_events: AtomicBool,
+    wants_new_keys: AtomicBool,
     /// The clients of this node that have sent `MONITOR`.
     monitor_count: AtomicI32,
     watched_keys: KeyFilter,
@@ -308,6 +311,8 @@ impl Directory {
         let wants_events = !table.topics[TopicKind::Events as usize].is_empty();
         self.is_observed.store(tracking.is_some() || has_waiters || wants_events, Ordering::SeqCst);
         self.wants_events.store(wants_events, Ordering::SeqCst);
+        let wants_new_keys = table.topics[TopicKind::Events as usize].contains_key(NEW_KEYS_NAME);
+        self.wants_new_keys.store(wants_new_keys, Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
         result
     }
@@ -398,6 +403,12 @@ impl Directory {
     #[inline]
     pub fn wants_events(&self) -> bool {
         self.wants_events.load(Ordering::Acquire)
+    }
+
+    /// Returns true if a client of any node receives the events of class `n`.
+    #[inline]
+    pub(crate) fn wants_new_keys(&self) -> bool {
+        self.wants_new_keys.load(Ordering::Acquire)
     }
 
     /// Returns true if a client of this node is a monitor.

@@ -6,7 +6,8 @@
 //!
 //! A core subscribes to the topic while events are enabled on its node and one of its clients may
 //! want them. While the topic has a subscriber, all nodes generate the events of all classes, and
-//! the subscriber's core filters them. [`crate::exec::events`] names the events of commands.
+//! the subscriber's core filters them. Only the class `n` is requested separately, because it makes
+//! every write read its key. [`crate::exec::events`] names the events of commands.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,9 +16,11 @@ use super::{Entry, Topic, TopicKind};
 
 pub(super) const TOPIC: Topic = Topic { kind: TopicKind::Events, name: Vec::new() };
 
-/// The letters of `notify-keyspace-events`. `A` stands for all but the last two.
-const LETTERS: &[u8] = b"g$lshzxetdKE";
-const ALL_CLASSES: u16 = (1 << (LETTERS.len() - 2)) - 1;
+/// The letters of `notify-keyspace-events`. `A` stands for all but the last three.
+const LETTERS: &[u8] = b"g$lshzxetdnKE";
+const ALL_CLASSES: u16 = (1 << (LETTERS.len() - 3)) - 1;
+/// The bits of the classes, including `n`. Those of the channels follow.
+const CLASS_BITS: u16 = (1 << (LETTERS.len() - 2)) - 1;
 
 /// The value of `notify-keyspace-events`: classes of events, and the channels that report them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +38,7 @@ impl EventFlags {
     }
 
     pub(super) const fn is_enabled(self) -> bool {
-        self.0 & ALL_CLASSES != 0 && self.0 > ALL_CLASSES
+        self.0 & CLASS_BITS != 0 && self.0 > CLASS_BITS
     }
 }
 
@@ -45,14 +48,14 @@ impl FromStr for EventFlags {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let add =
             |bits, letter| Some(bits | if letter == b'A' { ALL_CLASSES } else { bit(letter)? });
-        text.bytes().try_fold(0, add).map(Self).ok_or("expected letters of Ag$lshzxetdKE")
+        text.bytes().try_fold(0, add).map(Self).ok_or("expected letters of Ag$lshzxetdnKE")
     }
 }
 
 impl fmt::Display for EventFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_all = self.0 & ALL_CLASSES == ALL_CLASSES;
-        let (classes, letters) = if has_all { ("A", &b"KE"[..]) } else { ("", LETTERS) };
+        let (classes, letters) = if has_all { ("A", &b"nKE"[..]) } else { ("", LETTERS) };
         f.write_str(classes)?;
         let mut present = letters.iter().filter(|it| self.has(**it));
         present.try_for_each(|letter| write!(f, "{}", char::from(*letter)))

@@ -68,6 +68,7 @@ pub struct Subscriptions<C> {
     pub(super) event_flags: EventFlags,
     /// True while the core subscribes to [`events::TOPIC`].
     wants_events: bool,
+    wants_new_keys: bool,
     /// The totals of restricted users.
     users: BTreeMap<String, UserTotals>,
     /// The start of the current [`WORK_INTERVAL`].
@@ -145,6 +146,7 @@ impl<C: Copy> Subscriptions<C> {
             event_clients: BTreeSet::new(),
             event_flags: EventFlags::default(),
             wants_events: false,
+            wants_new_keys: false,
             users: BTreeMap::new(),
             interval_start: Instant::ZERO,
         }
@@ -288,11 +290,18 @@ impl<C: Copy> Subscriptions<C> {
     pub fn set_event_flags(&mut self, flags: EventFlags) {
         self.event_flags = flags;
         let wants_events = flags.is_enabled() && !self.event_clients.is_empty();
+        let wants_new_keys = wants_events && flags.has(b'n');
+        let new_keys = Topic { name: directory::NEW_KEYS_NAME.into(), ..events::TOPIC };
         let core = directory::Subscriber::Client(self.core);
-        match (std::mem::replace(&mut self.wants_events, wants_events), wants_events) {
-            (false, true) => self.directory.add(&events::TOPIC, core),
-            (true, false) => self.directory.remove(&events::TOPIC, &core),
-            _ => {}
+        for (topic, is_subscribed, is_wanted) in [
+            (events::TOPIC, &mut self.wants_events, wants_events),
+            (new_keys, &mut self.wants_new_keys, wants_new_keys),
+        ] {
+            match (std::mem::replace(is_subscribed, is_wanted), is_wanted) {
+                (false, true) => self.directory.add(&topic, core.clone()),
+                (true, false) => self.directory.remove(&topic, &core),
+                _ => {}
+            }
         }
     }
 

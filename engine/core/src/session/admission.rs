@@ -10,6 +10,7 @@ use crate::acl::denied::Denial;
 use crate::commands::databases::{anchor_in_zero, qualify};
 use crate::commands::table::resolve;
 use crate::commands::unsupported::data_type_of;
+use crate::exec::scope::NO_REPLICAS;
 use crate::exec::transaction::{Args, Transaction};
 use crate::exec::{Command, Flag, Run, is_keyword, text};
 use crate::resp::failure::Failure;
@@ -49,17 +50,23 @@ pub(super) fn parse_with_level(
     Ok((level, command))
 }
 
-/// Fails if a request may write, and fewer replicas are reachable than `min_replicas` requires.
+/// Returns true if a request may write, and fewer replicas are reachable than `min_replicas` requires.
 #[inline]
-fn check_replicas(host: &impl Host, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
+pub(super) fn lacks_replicas(host: &impl Host, command: &Command, args: &[&[u8]]) -> bool {
     let min_replicas = host.settings().min_replicas;
-    if min_replicas > 0
+    min_replicas > 0
         && command.has(Flag::Write)
         && host.reachable_replica_count(command, args) <= min_replicas
-    {
-        return Err(Failure::text("NOREPLICAS Not enough good replicas to write."));
-    }
-    Ok(())
+}
+
+/// Fails if a request [`lacks_replicas`].
+#[inline]
+pub(super) fn check_replicas(
+    host: &impl Host,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<(), Failure> {
+    if lacks_replicas(host, command, args) { Err(Failure::text(NO_REPLICAS)) } else { Ok(()) }
 }
 
 /// Like [`check_replicas`], for all requests of a transaction.
@@ -161,19 +168,25 @@ impl<H: Host> Session<H> {
             && let Some(moved) = host.redirect(&mut self.client, command, token, arguments)
         {
             self.reject(host, &moved);
-        } else if let Err(failure) = check_replicas(host, command, arguments) {
-            self.reject(host, &failure);
+        } else if lacks_replicas(host, command, arguments) && !command.is_script() {
+            // A script is checked once its flags are known.
+            self.reject(host, &Failure::text(NO_REPLICAS));
         } else {
-            host.on_admitted(&mut self.client, command, arguments);
-            if command.is_barrier() || self.client.multi.is_some() {
-                host.summarize(&mut self.client, command, arguments);
-            }
-            let header = self.header(command, token);
-            if self.client.tracking.is_none() {
-                self.admit(host, header, command, arguments, request_bytes);
-            } else {
-                self.admit_tracked(host, header, arguments, request_bytes);
-            }
+            self.observe(host, command, arguments);
+            self.admit(host, self.header(command, token), command, arguments, request_bytes);
+        }
+    }
+
+    /// Records an admitted request for statistics, monitors and client-side caching. That precedes its
+    /// route, because a key must be tracked before any core or node reads it.
+    #[inline]
+    fn observe(&mut self, host: &mut H, command: &'static Command, args: &[&[u8]]) {
+        host.on_admitted(&mut self.client, command, args);
+        if command.is_barrier() || self.client.multi.is_some() {
+            host.summarize(&mut self.client, command, args);
+        }
+        if self.client.tracking.is_some() {
+            self.track_reads(host, command, args);
         }
     }
 

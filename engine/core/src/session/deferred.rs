@@ -128,7 +128,11 @@ impl<H: Host> Session<H> {
         if must_move {
             self.begin_close();
         }
-        let split = &mut self.split.as_mut().expect("a transaction outlives its parts").split;
+        let running = self.split.as_mut().expect("a transaction outlives its parts");
+        // The other nodes have confirmed a change of subscriptions, which runs alone.
+        let confirmed = running.subscription.take();
+        let bytes = confirmed.as_ref().map_or(bytes, |it| &it.reply);
+        let split = &mut running.split;
         if must_move {
             split.discard_replies();
         }

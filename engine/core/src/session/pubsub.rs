@@ -2,7 +2,6 @@
 
 use super::{Confirmation, Host, Session};
 use crate::commands::strings::len_to_i64;
-use crate::exec::request::RequestHeader;
 use crate::exec::{Command, Flag, Run};
 use crate::pubsub::directory::Receivers;
 use crate::pubsub::router::PublishIntent;
@@ -30,25 +29,64 @@ pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
     ))
 }
 
+/// Returns true if other nodes do not know of all changed subscriptions yet.
+pub(super) fn has_unconfirmed_changes(host: &impl Host) -> bool {
+    let directory = host.router().directory();
+    directory.confirmed_version() < directory.interest_version()
+}
+
 impl<H: Host> Session<H> {
-    /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`,
-    /// `SSUBSCRIBE channel [channel ...]`, for some of the names. Returns false if one has failed.
-    pub(super) fn subscribe(
+    /// Runs a step of `SUBSCRIBE`, `UNSUBSCRIBE` or one of their variants outside a transaction. See
+    /// [`Session::change_subscriptions`].
+    pub(super) fn run_subscription_step(
         &mut self,
         host: &mut H,
         command: &Command,
-        kind: TopicKind,
         names: &[&[u8]],
-    ) -> bool {
-        let mut replies = Vec::new();
-        let result = names.iter().try_for_each(|name| {
-            self.add_subscription(host, kind, name)?;
-            self.confirm_subscription(host, command, kind, Some(name), &mut replies);
-            Ok(())
-        });
-        self.await_peers(host, names);
+    ) -> Option<usize> {
+        let (mut replies, old_counts) = (Vec::new(), self.client.subscription_counts);
+        let result = self.change_subscriptions(host, command, names, &mut replies);
+        let is_subscription = matches!(command.run, Run::Subscribe(_));
+        // In a cluster, an empty deferred reply holds back the following ones.
+        if (is_subscription || self.client.subscription_counts != old_counts)
+            && has_unconfirmed_changes(host)
+        {
+            let reply_position = self.defer_reply(host, Gather::One, 1, names);
+            host.when_confirmed(Confirmation::Reply(reply_position));
+        }
         self.replies.buffer().extend(replies);
-        result.inspect_err(|failure| self.reject(host, failure)).is_ok()
+        result.unwrap_or_else(|failure| {
+            self.reject(host, &failure);
+            None
+        })
+    }
+
+    /// Subscribes to some of the names of a request or unsubscribes from them, and appends the
+    /// confirmations to `out`. Without names, it removes some subscriptions of the command's kind.
+    /// Returns the number of names that it has processed, or `None` if it has removed the last.
+    pub(super) fn change_subscriptions(
+        &mut self,
+        host: &mut H,
+        command: &Command,
+        names: &[&[u8]],
+        out: &mut Vec<u8>,
+    ) -> Result<Option<usize>, Failure> {
+        match command.run {
+            Run::Subscribe(kind) => {
+                for name in names {
+                    self.add_subscription(host, kind, name)?;
+                    self.confirm_subscription(host, command, kind, Some(name), out);
+                }
+            }
+            Run::Unsubscribe(kind) => {
+                self.unsubscribe(host, command, kind, names, out);
+                if names.is_empty() && self.client.subscription_counts[kind as usize] == 0 {
+                    return Ok(None);
+                }
+            }
+            _ => unreachable!("the command changes subscriptions"),
+        }
+        Ok(Some(names.len()))
     }
 
     fn add_subscription(&self, host: &mut H, kind: TopicKind, name: &[u8]) -> Result<(), Failure> {
@@ -63,43 +101,25 @@ impl<H: Host> Session<H> {
         host.subscriptions().subscribe(now, &subscriber, kind, name)
     }
 
-    /// In a cluster, holds back the following replies with an empty deferred one, until the other
-    /// nodes know of the changed subscriptions.
-    fn await_peers(&mut self, host: &mut H, args: &[&[u8]]) {
-        let directory = host.router().directory();
-        if directory.confirmed_version() < directory.interest_version() {
-            let reply_position = self.defer_reply(host, Gather::One, 1, args);
-            host.when_confirmed(Confirmation::Reply(reply_position));
-        }
-    }
-
-    /// `UNSUBSCRIBE [channel ...]` and its variants, for some of the names. Without any, removes
-    /// subscriptions of that kind, and returns false if more remain.
-    pub(super) fn unsubscribe(
+    fn unsubscribe(
         &mut self,
         host: &mut H,
         command: &Command,
         kind: TopicKind,
         args: &[&[u8]],
-    ) -> bool {
-        let (removes_all, old_counts) = (args.is_empty(), self.client.subscription_counts);
+        out: &mut Vec<u8>,
+    ) {
         let names = match args {
             [] => host.subscriptions().first_names(self.client.id, kind),
             _ => args.iter().map(|name| name.to_vec()).collect(),
         };
-        let mut replies = Vec::new();
         if names.is_empty() {
-            self.confirm_subscription(host, command, kind, None, &mut replies);
+            self.confirm_subscription(host, command, kind, None, out);
         }
         for name in names {
             host.subscriptions().unsubscribe(self.client.id, kind, &name);
-            self.confirm_subscription(host, command, kind, Some(&name), &mut replies);
+            self.confirm_subscription(host, command, kind, Some(&name), out);
         }
-        if self.client.subscription_counts != old_counts {
-            self.await_peers(host, args);
-        }
-        self.replies.buffer().extend(replies);
-        !removes_all || self.client.subscription_counts[kind as usize] == 0
     }
 
     /// Writes the confirmation of a subscription change, with the number of subscriptions. It is
@@ -183,17 +203,10 @@ impl<H: Host> Session<H> {
         host.router().must_wait(self.publisher, intent)
     }
 
-    /// Admits a request from a client that has tracking enabled, after recording the keys that the
-    /// client may cache.
+    /// Records the keys of a request that a client with tracking may cache.
     #[cold]
-    pub(super) fn admit_tracked(
-        &mut self,
-        host: &mut H,
-        header: RequestHeader,
-        args: &[&[u8]],
-        request_bytes: usize,
-    ) {
-        let (command, id) = (header.command, self.client.id);
+    pub(super) fn track_reads(&mut self, host: &mut H, command: &Command, args: &[&[u8]]) {
+        let id = self.client.id;
         let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
 
         let mut is_cached = match tracking.mode {
@@ -223,6 +236,5 @@ impl<H: Host> Session<H> {
             }
             Some(_) => {}
         }
-        self.admit(host, header, command, args, request_bytes);
     }
 }

@@ -57,7 +57,7 @@ impl IncrementalCommand {
 }
 
 /// Returns the maximum number of arguments that one step of a command processes.
-fn step_count(command: &Command) -> usize {
+pub(super) fn step_count(command: &Command) -> usize {
     STEP_KEYS_MAX * command.keys.step.max(1)
 }
 
@@ -438,14 +438,13 @@ impl<H: Host> Session<H> {
         sequence: Option<u64>,
     ) -> Option<usize> {
         let count = match command.run {
-            Run::Subscribe(kind) => {
-                self.subscribe(host, command, kind, args).then_some(args.len())?
+            Run::Subscribe(_) | Run::Unsubscribe(_) => {
+                self.run_subscription_step(host, command, args)?
             }
-            Run::Unsubscribe(kind) if self.unsubscribe(host, command, kind, args) => args.len(),
-            Run::Unsubscribe(_) => return Some(0),
             _ => self.process_keys(host, command, args, sequence),
         };
-        (count < remaining).then_some(count)
+        // Without names, `UNSUBSCRIBE` continues while subscriptions remain.
+        (count < remaining || remaining == 0).then_some(count)
     }
 
     /// Processes keys, each with its value if it has one, on this core or on the cores that own

@@ -1,13 +1,16 @@
 //! Drives the [`Split`] transaction of a session. Later requests wait for its reply.
 
 use super::plan::Placement;
-use super::state::held::RunningSplit;
-use super::{COLLECTION_READ_COUNT_MAX, Counter, FIRST_PART, Host, Session};
+use super::pubsub::has_unconfirmed_changes;
+use super::run::step_count;
+use super::state::held::{QueuedSubscription, RunningSplit};
+use super::{COLLECTION_READ_COUNT_MAX, Confirmation, Counter, FIRST_PART, Host, Session};
 use crate::account::WorkBudget;
 use crate::exec::transaction::Transaction;
 use crate::exec::{Run, text};
 use crate::machine::Submission;
 use crate::reply_to::{PartOutcome, ReplyTo};
+use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::transaction::split::{InFlight, PartKind, Split};
 
@@ -32,6 +35,7 @@ impl<H: Host> Session<H> {
             split,
             users_version: self.client.users_version,
             _charge,
+            subscription: None,
         }));
         self.advance_split(host);
     }
@@ -40,8 +44,9 @@ impl<H: Host> Session<H> {
     /// the client after the last.
     pub(super) fn advance_split(&mut self, host: &mut H) {
         let Some(mut running) = self.split.take() else { return };
-        let RunningSplit { split, users_version, .. } = &mut *running;
+        let RunningSplit { split, users_version, subscription, .. } = &mut *running;
         self.publish_collected(host, split);
+        self.advance_subscription(host, split, subscription);
         while !host.core().budget().is_spent()
             && !host.context().awaits_users
             && self.has_room_for_part(host, split.in_flight())
@@ -57,6 +62,12 @@ impl<H: Host> Session<H> {
                 && let Err(failure) = self.authorize_part(host, &mut part)
             {
                 split.on_reply(number, PartOutcome::Failed, failure.to_string().as_bytes());
+            } else if kind == PartKind::Session
+                && matches!(part.command(0).run, Run::Subscribe(_) | Run::Unsubscribe(_))
+            {
+                let (next, reply) = (Some(1), Vec::new());
+                *subscription = Some(QueuedSubscription { number, request: part, next, reply });
+                self.advance_subscription(host, split, subscription);
             } else if let Some(reply) = self.start_part(host, number, kind, part) {
                 count_failure(host, split, number, reply.starts_with(b"-"));
                 split.on_reply(number, PartOutcome::Reply, &reply);
@@ -77,6 +88,44 @@ impl<H: Host> Session<H> {
             host.on_completed(start, bytes, &self.client);
         } else {
             self.split = Some(running);
+        }
+    }
+
+    /// Runs steps of a queued change of subscriptions until the work budget is exhausted.
+    fn advance_subscription(
+        &mut self,
+        host: &mut H,
+        split: &mut Split,
+        subscription: &mut Option<QueuedSubscription>,
+    ) {
+        let Some(QueuedSubscription { number, request, next, reply }) = subscription else {
+            return;
+        };
+        let command = request.command(0);
+        while let Some(start) = *next {
+            if host.core().budget().is_spent() {
+                return;
+            }
+            let rest = request.args_from(0, start);
+            let remaining = rest.len();
+            let names: Vec<_> = rest.take(step_count(command)).collect();
+            host.core().budget().add(WorkBudget::REQUEST * step_count(command));
+            *next = match self.change_subscriptions(host, command, &names, reply) {
+                Ok(Some(count)) if count < remaining || remaining == 0 => Some(start + count),
+                Ok(_) => None,
+                Err(failure) => {
+                    Reply::new(reply, self.client.protocol).error(failure);
+                    None
+                }
+            };
+            if next.is_none() && has_unconfirmed_changes(host) {
+                let reply_position = self.reply_position(FIRST_PART + *number as u64);
+                return host.when_confirmed(Confirmation::Reply(reply_position));
+            }
+            if next.is_none() {
+                split.on_reply(*number, PartOutcome::Reply, reply);
+                return *subscription = None;
+            }
         }
     }
 

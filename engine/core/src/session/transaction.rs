@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::admission::check_queued_replicas;
+use super::admission::{check_queued_replicas, check_replicas, lacks_replicas};
 use super::plan::{Placement, TransactionRoute};
 use super::{Counter, Host, Session};
 use crate::commands::databases::parse_database;
@@ -10,10 +10,11 @@ use crate::commands::listing;
 use crate::commands::scripts::functions::failed_invocation;
 use crate::commands::table::resolve;
 use crate::exec::request::RequestHeader;
-use crate::exec::scope::PermissionCheck;
+use crate::exec::scope::{NO_REPLICAS, PermissionCheck};
 use crate::exec::transaction::{Args, Transaction};
 use crate::exec::{Command, Flag, Run};
 use crate::machine::{AtomicRequest, Submission};
+use crate::program::declares_writes;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::resp::Reply;
@@ -58,11 +59,34 @@ impl<H: Host> Session<H> {
             }
             host.add_script(args[1]);
         }
+        if lacks_replicas(host, command, args) && command.is_script() {
+            return self.admit_without_replicas(host, header, original, args, request_bytes);
+        }
         if self.client.multi.is_some() && !command.has(Flag::Immediate) {
             self.enqueue(host, command, original, args);
         } else {
             self.run_timed(host, header, original, args, request_bytes);
         }
+    }
+
+    /// Like [`Session::admit`], for an `EVAL` that must not write. As in Valkey, a script without a
+    /// shebang line runs until its first write.
+    #[cold]
+    fn admit_without_replicas(
+        &mut self,
+        host: &mut H,
+        header: RequestHeader,
+        original: &'static Command,
+        args: &[&[u8]],
+        request_bytes: usize,
+    ) {
+        if declares_writes(args[1]) == Some(true) {
+            return self.reject(host, &Failure::text(NO_REPLICAS));
+        }
+        let mut args: Args<'_> = args.into();
+        args[0] = b"EVAL_NOREPLICAS";
+        let command = resolve(args[0], || None).expect("the command is in the table");
+        self.admit(host, RequestHeader { command, ..header }, original, &args, request_bytes);
     }
 
     /// Like [`Session::admit`], for `FCALL`. The name of the function is replaced by its invocation.
@@ -89,7 +113,9 @@ impl<H: Host> Session<H> {
         let command = resolve(name, || None).expect("the command is in the table");
         let mut args: Args<'_> = args.into();
         (args[0], args[1]) = (name, &invocation);
-        if self.client.multi.is_some() {
+        if let Err(failure) = check_replicas(host, command, &args) {
+            self.reject(host, &failure);
+        } else if self.client.multi.is_some() {
             self.enqueue(host, command, original, &args);
         } else {
             host.on_translated(command);

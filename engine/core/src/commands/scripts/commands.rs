@@ -11,7 +11,7 @@ use crate::commands::wait::WaitRequest;
 use crate::commands::{listing, monitor};
 use crate::error::Wait;
 use crate::exec::job::Access;
-use crate::exec::scope::{TxnScope, run_request};
+use crate::exec::scope::{READ_ONLY_SCRIPT, TxnScope, run_request};
 use crate::exec::transaction::Args;
 use crate::exec::{Command, Flag, Run};
 use crate::lua::{self, Context, Host, MEMORY_EXCEEDED, Script, ScriptFlags};
@@ -102,8 +102,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
             return self.run_keyless(command, args, &mut Reply::new(out, protocol));
         }
         if self.flags.access == Access::Read && command.has(Flag::Write) {
-            let text = "ERR Write commands are not allowed from read-only scripts.";
-            return Err(Failure::text(text));
+            return Err(Failure::text(READ_ONLY_SCRIPT));
         }
         let args = &mut Args::from_slice(args);
         self.show(args);

@@ -151,6 +151,8 @@ pub(super) const ROWS: &[Command] = &[
         "Returns its argument.").with_flag(Flag::Payload).with_flag(Flag::InScripts),
     command("eval", -3, WRITE, "scripting", "2.6.0", Run::MultiKey(scripts::eval),
         "Runs a script atomically.").with_keys(LATE_COUNTED_KEYS, UPDATES),
+    command("eval_noreplicas", -3, &[Flag::ReadOnly, Flag::Internal], "scripting", "1.0.0", Run::MultiKey(scripts::eval),
+        "Runs a script whose writes fail with NOREPLICAS. Internal.").with_keys(LATE_COUNTED_KEYS, READS),
     command("eval_ro", -3, READ, "scripting", "2.6.0", Run::MultiKey(scripts::eval),
         "Runs a read-only script atomically.").with_keys(LATE_COUNTED_KEYS, READS),
     command("evalsha", -3, WRITE, "scripting", "2.6.0", Run::EvalSha,

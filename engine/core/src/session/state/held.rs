@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use crate::account::ChargeGuard;
 use crate::exec::request::RequestHeader;
+use crate::exec::transaction::Transaction;
 use crate::machine::write_order::HeldQueue;
 use crate::pubsub::TopicKind;
 use crate::transaction::split::Split;
@@ -46,4 +47,16 @@ pub(in crate::session) struct RunningSplit {
     pub(in crate::session) users_version: u64,
     /// Accounts for the memory of the requests.
     pub(in crate::session) _charge: ChargeGuard,
+    /// The part that is changing subscriptions, if there is one.
+    pub(in crate::session) subscription: Option<QueuedSubscription>,
+}
+
+/// A part of a transaction that changes subscriptions, in steps.
+pub(in crate::session) struct QueuedSubscription {
+    /// The number of the part.
+    pub(in crate::session) number: usize,
+    pub(in crate::session) request: Transaction,
+    /// The position of its next name, or `None` while it waits for the other nodes.
+    pub(in crate::session) next: Option<usize>,
+    pub(in crate::session) reply: Vec<u8>,
 }

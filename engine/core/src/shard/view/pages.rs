@@ -23,6 +23,9 @@ impl View {
         pages: &[(PageKey, Option<&[u8]>)],
         root: Option<(Token, Mutation<'_>)>,
     ) -> Result<()> {
+        if let Some((token, root)) = &root {
+            self.report_if_new(*token, root)?;
+        }
         let pages =
             pages.iter().map(|(key, value)| (self.page_key(key).token, mutation(key, *value)));
         let mut writes: SmallVec<[_; 16]> = pages.chain(root).collect();

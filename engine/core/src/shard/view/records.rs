@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, NodeId, Token, TokenKey, ValueType, Version, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::SmallVec;
@@ -139,10 +140,30 @@ impl View {
     /// Assigns a version to a mutation and applies it.
     #[inline]
     pub(crate) fn apply(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        self.report_if_new(token, &mutation)?;
         if self.overlay.is_some() {
             return self.write_overlay(token, mutation);
         }
         self.source.store().apply(token, mutation, self.role)
+    }
+
+    /// Records for the keyspace events whether the next write creates its key.
+    #[inline]
+    pub(super) fn report_if_new(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+        if self.changed_keys.records_new_keys() {
+            self.check_if_new(token, mutation)
+        } else {
+            Ok(())
+        }
+    }
+
+    #[cold]
+    fn check_if_new(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+        let key = Key { bytes: mutation.key, token };
+        if mutation.value.is_some() && !is_hidden(key.bytes) && !self.contains(key)? {
+            self.changed_keys.on_new_key(key.bytes);
+        }
+        Ok(())
     }
 
     /// Returns true if the store is in memory, and [`Self::patch`] can succeed.
