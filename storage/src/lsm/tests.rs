@@ -92,6 +92,24 @@ fn space_of_deleted_values_is_reclaimed() {
 
 #[test]
 #[ignore = "slow"]
+fn clear_frees_the_files_of_the_trees() {
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap();
+    trees.state.insert(record::STATE_KEY, "state").unwrap();
+    for number in 0..100_u64 {
+        trees.values.insert(number.to_be_bytes(), vec![7; 5_000]).unwrap();
+    }
+    trees.flush().unwrap();
+    let version = fjall::AbstractTree::current_version(&trees.values.tree);
+    let files: Vec<_> = version.blob_files.iter().map(|it| it.path().to_owned()).collect();
+    drop(version);
+    assert!(!files.is_empty() && files.iter().all(|it| it.exists()));
+    trees.clear().unwrap();
+    assert!(!files.iter().any(|it| it.exists()));
+}
+
+#[test]
+#[ignore = "slow"]
 fn reclaiming_needs_no_space_for_intact_files() {
     let (directory, store) = create();
     drop(store);

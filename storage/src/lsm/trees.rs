@@ -108,12 +108,15 @@ impl Trees {
         }
     }
 
-    /// Removes all records.
+    /// Removes all records, and frees their files.
     pub(super) fn clear(&self) -> fjall::Result<()> {
-        self.records.clear()?;
-        self.values.clear()?;
-        self.expiries.clear()?;
-        self.names.clear()
+        for tree in [&self.records, &self.values, &self.expiries, &self.names] {
+            // By itself, `clear` keeps the files of the tree until it is reopened.
+            tree.tree.drop_range::<&[u8], _>(..)?;
+            tree.clear()?;
+        }
+        // This releases the earlier versions of the trees, which refer to those files.
+        self.flush()
     }
 
     /// Reclaims the space of deleted records, in each tree whose compaction fits into the free
