@@ -239,6 +239,7 @@ impl ServerState {
     pub(super) fn add_count(&mut self, count: Count<'_>) {
         match count {
             Count::Command { name, call_count, failure_count } => {
+                let name = if name == b"eval_noreplicas" { b"eval" } else { name };
                 // A member with a later release may know further commands.
                 if let Some(command) = by_full_name(name) {
                     self.recorder.requests.count_nested(command, call_count, failure_count);

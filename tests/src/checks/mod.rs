@@ -236,27 +236,27 @@ fn check_new_key_events(client: &mut Client, subscriber: &mut Client) {
     subscriber.cmd_ok("CONFIG SET notify-keyspace-events Eg");
 }
 
-/// Checks changes of subscriptions within `MULTI`, also of more names than one step processes.
+/// Checks `UNSUBSCRIBE` within `MULTI`, also of more names than one step processes.
 pub fn check_queued_subscriptions(subscriber: &mut Client, publisher: &mut Client) {
     subscriber.cmd("HELLO 3");
+    subscriber.cmd_ok("MULTI");
+    subscriber.assert_error("SUBSCRIBE a", "ERR Command not allowed");
     check_replies(
         subscriber,
-        "MULTI => OK; SUBSCRIBE a => QUEUED; SET k v => QUEUED; PSUBSCRIBE a* => QUEUED;
-         EXEC => subscribe a 1 OK psubscribe a* 2;
-         MULTI => OK; UNSUBSCRIBE a => QUEUED; PING => QUEUED; EXEC => unsubscribe a 1 PONG",
+        "DISCARD => OK; SUBSCRIBE a => subscribe a 1; PSUBSCRIBE a* => psubscribe a* 2; MULTI => OK;
+         UNSUBSCRIBE a => QUEUED; SET k v => QUEUED; EXEC => unsubscribe a 1 OK",
     );
     check_replies(publisher, "PUBLISH a message => 1");
     assert_eq!(subscriber.reply_text(), "pmessage a* a message");
 
     // As in Valkey, the confirmations of a command with several names follow the array.
     let names = numbered_keys(3_000);
-    subscriber.cmd_ok("MULTI");
-    subscriber.call(&variadic("SUBSCRIBE", &names));
-    subscriber.cmd("UNSUBSCRIBE");
+    subscriber.send(&variadic("SUBSCRIBE", &names));
+    names.iter().for_each(|_| drop(subscriber.reply()));
+    check_replies(subscriber, "MULTI => OK; UNSUBSCRIBE => QUEUED");
     subscriber.cmd("EXEC");
-    let confirmations: Vec<_> = (2..2 * names.len()).map(|_| subscriber.reply_text()).collect();
-    assert_eq!(confirmations[names.len() - 3], format!("subscribe {} 3001", names[2_999]));
-    assert!(confirmations.last().is_some_and(|it| it.ends_with(" 1")));
+    let last = names[1..].iter().map(|_| subscriber.reply_text()).fold(String::new(), |_, it| it);
+    assert!(last.ends_with(" 1"), "{last}");
     check_replies(subscriber, "PING => PONG");
 }
 
@@ -271,6 +271,7 @@ pub fn check_scripts_without_replicas(client: &mut Client) {
     ] {
         assert_contains(&flatten(&client.call(&["EVAL", script, "1", "k"])), &[expected]);
     }
+    check_replies(client, "MULTI => OK; EVAL return(7) 1 k => QUEUED; EXEC => 7");
 }
 
 /// Checks the embedded API for collections. Writes through `one` are read through `other`.

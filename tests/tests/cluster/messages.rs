@@ -121,7 +121,7 @@ fn keyspace_events_reach_another_node_once() {
 }
 
 #[test]
-fn queued_subscriptions_reach_other_nodes() {
+fn queued_unsubscribe_reaches_other_nodes() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut subscriber, mut publisher] = [0, 1].map(|node| cluster.members[node].connect());
     check_queued_subscriptions(&mut subscriber, &mut publisher);

@@ -35,8 +35,7 @@ fn problem(server: &Server, number: usize, request: &Request) -> Option<String> 
             seen
         });
         for _ in 0..3 {
-            // The request may change the state of its connection, as `SUBSCRIBE` does.
-            transact(&mut server.connect(number), request);
+            transact(&mut client, request);
         }
         is_done.store(true, Ordering::Relaxed);
         reader.join().expect("the reader succeeds")

@@ -63,7 +63,9 @@ fn min_replicas_rejects_writes_but_not_reads() {
     let error = error_text(&queued.cmd("EXEC"));
     assert!(error.starts_with("EXECABORT") && error.contains("NOREPLICAS"), "{error}");
     assert_eq!(["GET k", "EVAL_RO return(1) 0"].map(|it| client.cmd_text(it)), ["-", "1"]);
+    queued.pipeline(["MULTI", "EVAL return(redis.call('incr','n')) 0"].map(str::to_owned));
     client.cmd_ok("CONFIG SET min-replicas-to-write 0");
+    assert_eq!(queued.cmd_text("EXEC"), "1", "the state at EXEC decides");
     client.cmd_ok("SET k 3");
 }
 

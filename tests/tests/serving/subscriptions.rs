@@ -113,7 +113,7 @@ fn subscriptions_are_limited_only_by_memory() {
 }
 
 #[test]
-fn subscriptions_can_be_queued() {
+fn only_unsubscribing_can_be_queued() {
     let node = Node::on_two_cores();
     check_queued_subscriptions(&mut node.connect(), &mut node.connect());
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
+use gridkv_tests::checks::check_replies;
 use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, scan_with, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::stall::{Pace, retry_on_stall};
@@ -242,6 +243,22 @@ fn table_of_lcs_counts_against_the_budget() {
     node.stop();
 }
 
+#[test]
+fn pause_drops_the_requests_of_clients_that_left() {
+    let node = Node::on_two_cores();
+    let (mut operator, mut worker) = (node.connect(), node.connect());
+    check_replies(&mut operator, "RPUSH q job => 1; CLIENT PAUSE 600000 WRITE => OK");
+    let listing = format!("CLIENT LIST ID {} NOT-NAME other", worker.cmd_text("CLIENT ID"));
+    // The reply shows that the server has read the second request too.
+    worker.send_raw(b"PING\r\nBLPOP q 0\r\n");
+    assert_eq!(worker.reply_text(), "PONG");
+    assert!(operator.cmd_text(&listing).contains("cmd=ping"));
+    drop(worker);
+    operator.cmd_ok("CLIENT UNPAUSE");
+    wait_for("the connection is closed", || operator.cmd_text(&listing).is_empty());
+    check_replies(&mut operator, "LLEN q => 1");
+}
+
 /// Clients wait during `CLIENT PAUSE` and are served when it ends.
 #[test]
 fn paused_clients_are_served_afterwards() {
@@ -254,6 +271,7 @@ fn paused_clients_are_served_afterwards() {
         writer.send_raw(b"SET k w\r\nGET k\r\n");
         // Clients that only read are served, and see none of the waiting writes.
         assert_eq!(reader.cmd("GET k"), bulk("v"));
+        check_replies(&mut reader, "MULTI => OK; GET k => QUEUED; EXEC => v");
         operator.cmd_ok("CLIENT PAUSE 0 ALL");
         reader.send(&["GET", "k"]);
         assert_eq!(operator.cmd("CLIENT ID"), operator.cmd("CLIENT ID"), "CLIENT is not paused");

@@ -13,6 +13,7 @@ use crate::commands::unsupported::data_type_of;
 use crate::exec::scope::NO_REPLICAS;
 use crate::exec::transaction::{Args, Transaction};
 use crate::exec::{Command, Flag, Run, is_keyword, text};
+use crate::program::declares_writes;
 use crate::resp::failure::Failure;
 
 /// Maximum number of arguments of an administrative command, which runs in one step.
@@ -69,13 +70,42 @@ pub(super) fn check_replicas(
     if lacks_replicas(host, command, args) { Err(Failure::text(NO_REPLICAS)) } else { Ok(()) }
 }
 
-/// Like [`check_replicas`], for all requests of a transaction.
-pub(super) fn check_queued_replicas(host: &impl Host, queued: &Transaction) -> Result<(), Failure> {
+/// Returns what runs instead of a request that [`lacks_replicas`], or fails. As in Valkey, a script without
+/// a shebang line runs until its first write.
+#[cold]
+pub(super) fn without_replicas<'a>(
+    command: &Command,
+    args: &[&'a [u8]],
+) -> Result<(&'static Command, Args<'a>), Failure> {
+    if command.name != "eval" || declares_writes(args[1]) == Some(true) {
+        return Err(Failure::text(NO_REPLICAS));
+    }
+    let mut args: Args<'a> = args.into();
+    args[0] = b"EVAL_NOREPLICAS";
+    Ok((resolve(args[0], || None).expect("the command is in the table"), args))
+}
+
+/// Applies [`without_replicas`] to the requests of a transaction that lack replicas.
+pub(super) fn check_queued_replicas(
+    host: &impl Host,
+    queued: &mut Transaction,
+) -> Result<(), Failure> {
     if host.settings().min_replicas == 0 {
         return Ok(());
     }
-    let check = |index| check_replicas(host, queued.command(index), &queued.args(index));
-    (0..queued.request_count()).try_for_each(check)
+    let mut checked = queued.empty_like(true);
+    for index in 0..queued.request_count() {
+        let (mut command, mut args) = (queued.command(index), queued.args(index));
+        if lacks_replicas(host, command, &args) {
+            (command, args) = without_replicas(command, &args)?;
+        }
+        checked.push(command, queued.original_command(index), &args);
+        checked.requests[index].reply.clone_from(&queued.requests[index].reply);
+    }
+    checked.watches = std::mem::take(&mut queued.watches);
+    checked.inner_keys = std::mem::take(&mut queued.inner_keys);
+    *queued = checked;
+    Ok(())
 }
 
 /// Returns the reason why a command on a key cannot start yet. Commands without keys are not

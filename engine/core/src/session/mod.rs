@@ -589,6 +589,9 @@ impl<H: Host> Session<H> {
         if resets && host.subscriptions().unsubscribe_some(self.client.id) {
             return Some(Pause::Yield);
         }
+        if matches!(command.run, Run::Exec) && self.has_paused_request(host) {
+            return Some(Pause::Blocked);
+        }
         admission_pause(host, command, parsed.token).or_else(|| {
             let is_congested = host.router().is_congested();
             (is_congested && self.is_throttled(host, command)).then_some(Pause::Blocked)

@@ -206,7 +206,8 @@ impl<'a> Placement<'a> {
     /// Fails if a request has no route within `MULTI`.
     pub(super) fn check_queued(self, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
         let is_excluded = command.has(Flag::NoMulti)
-            || matches!(command.run, Run::WithLevel | Run::Once)
+            // A subscription would begin after the commit, and miss the messages in between.
+            || matches!(command.run, Run::Subscribe(_) | Run::WithLevel | Run::Once)
             || (self.is_replicated() && command.has(Flag::ChangesUsers));
         if is_excluded {
             return Err(Failure::text("ERR Command not allowed inside a transaction"));

@@ -63,7 +63,7 @@ impl<H: Host> Session<H> {
             {
                 split.on_reply(number, PartOutcome::Failed, failure.to_string().as_bytes());
             } else if kind == PartKind::Session
-                && matches!(part.command(0).run, Run::Subscribe(_) | Run::Unsubscribe(_))
+                && matches!(part.command(0).run, Run::Unsubscribe(_))
             {
                 let (next, reply) = (Some(1), Vec::new());
                 *subscription = Some(QueuedSubscription { number, request: part, next, reply });

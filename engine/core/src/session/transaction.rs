@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::admission::{check_queued_replicas, check_replicas, lacks_replicas};
+use super::admission::{check_queued_replicas, check_replicas, lacks_replicas, without_replicas};
 use super::plan::{Placement, TransactionRoute};
 use super::{Counter, Host, Session};
 use crate::commands::databases::parse_database;
@@ -10,11 +10,10 @@ use crate::commands::listing;
 use crate::commands::scripts::functions::failed_invocation;
 use crate::commands::table::resolve;
 use crate::exec::request::RequestHeader;
-use crate::exec::scope::{NO_REPLICAS, PermissionCheck};
+use crate::exec::scope::PermissionCheck;
 use crate::exec::transaction::{Args, Transaction};
 use crate::exec::{Command, Flag, Run};
 use crate::machine::{AtomicRequest, Submission};
-use crate::program::declares_writes;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::resp::Reply;
@@ -60,33 +59,21 @@ impl<H: Host> Session<H> {
             host.add_script(args[1]);
         }
         if lacks_replicas(host, command, args) && command.is_script() {
-            return self.admit_without_replicas(host, header, original, args, request_bytes);
+            match without_replicas(command, args) {
+                Err(failure) => return self.reject(host, &failure),
+                // `EXEC` decides again.
+                Ok(_) if self.client.multi.is_some() => {}
+                Ok((command, args)) => {
+                    let header = RequestHeader { command, ..header };
+                    return self.run_timed(host, header, original, &args, request_bytes);
+                }
+            }
         }
         if self.client.multi.is_some() && !command.has(Flag::Immediate) {
             self.enqueue(host, command, original, args);
         } else {
             self.run_timed(host, header, original, args, request_bytes);
         }
-    }
-
-    /// Like [`Session::admit`], for an `EVAL` that must not write. As in Valkey, a script without a
-    /// shebang line runs until its first write.
-    #[cold]
-    fn admit_without_replicas(
-        &mut self,
-        host: &mut H,
-        header: RequestHeader,
-        original: &'static Command,
-        args: &[&[u8]],
-        request_bytes: usize,
-    ) {
-        if declares_writes(args[1]) == Some(true) {
-            return self.reject(host, &Failure::text(NO_REPLICAS));
-        }
-        let mut args: Args<'_> = args.into();
-        args[0] = b"EVAL_NOREPLICAS";
-        let command = resolve(args[0], || None).expect("the command is in the table");
-        self.admit(host, RequestHeader { command, ..header }, original, &args, request_bytes);
     }
 
     /// Like [`Session::admit`], for `FCALL`. The name of the function is replaced by its invocation.
@@ -179,6 +166,13 @@ impl<H: Host> Session<H> {
             && Placement::of(host).can_isolate(command, self.client.next_database())
     }
 
+    /// Returns true if the host would hold back a request that is queued.
+    pub(super) fn has_paused_request(&self, host: &H) -> bool {
+        let Some(multi) = &self.client.multi else { return false };
+        (0..multi.transaction.request_count())
+            .any(|it| host.is_paused(multi.transaction.command(it)))
+    }
+
     /// `EXEC`
     pub(super) fn exec(&mut self, host: &mut H) {
         let Some(mut multi) = self.client.multi.take() else {
@@ -190,7 +184,7 @@ impl<H: Host> Session<H> {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return self.reject(host, &Failure::text(text));
         }
-        if let Err(failure) = check_queued_replicas(host, &multi.transaction) {
+        if let Err(failure) = check_queued_replicas(host, &mut multi.transaction) {
             return self.reject(host, &failure.for_exec());
         }
         if !self.client.user.has_all_permissions() {

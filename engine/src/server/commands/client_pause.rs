@@ -14,7 +14,7 @@ impl ClientPause {
     /// Returns true if the pause delays this command. Connection commands are never delayed, so
     /// that a client can end the pause.
     pub(crate) fn delays(self, command: &Command) -> bool {
-        let writes = command.has(Flag::Write) || matches!(command.run, Run::Exec | Run::Publish(_));
+        let writes = command.has(Flag::Write) || matches!(command.run, Run::Publish(_));
         (self.includes_reads || writes) && command.group != "connection"
     }
 
@@ -57,7 +57,9 @@ pub(super) async fn unpause(handle: &Handle) -> Result {
 impl ServerCore {
     /// Ends the pause and serves the delayed requests.
     pub(crate) fn unpause(&mut self) {
-        self.state.client_pause = None;
+        if self.state.client_pause.take().is_some() {
+            self.server.drop_abandoned_input();
+        }
         self.server.resume_blocked(&mut self.state);
         self.server.wake_stalled(&mut self.state);
     }

@@ -5,22 +5,22 @@
 //! user lacks the permission, is left out: operators need these commands most during a failure.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use gridkv_cluster::wire::VERSION_CLIENTS;
 use gridkv_cluster::wire::call::{Call, CallReply, ClientCommand, SelectedClients};
 use gridkv_core::commands::table::lookup;
-use gridkv_core::exec::{integer, is_keyword, text};
+use gridkv_core::exec::{integer, is_keyword};
 use gridkv_core::resp::failure::Failure;
 
+use super::client_filter::ClientFilter;
 use super::reply::ReplyExt as _;
 use super::session::describe_client;
 use super::{Result, TaskCall, client_pause};
 use crate::api::handle::Handle;
-use crate::config::{ClientAddress, Config};
+use crate::config::Config;
 use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
-use crate::server::session::{Client, Session};
+use crate::server::session::Session;
 
 /// The range of a member's first client ID. All later ones are still exact as doubles, which
 /// JavaScript and Lua use.
@@ -115,7 +115,7 @@ async fn run_on_node(handle: &Handle, command: &ClientCommand) -> Result<Selecte
     let mut selected = SelectedClients::default();
     let [_, name, rest @ ..] = &command.arguments[..] else { return Err(Failure::Syntax) };
     match &name.to_ascii_uppercase()[..] {
-        b"LIST" => selected.lines = list_on_node(handle, rest).await?,
+        b"LIST" => selected.lines = list_on_node(handle, command).await?,
         b"KILL" => selected.count = kill_on_node(handle, command).await? as u64,
         b"UNBLOCK" => selected.count = unblock_on_node(handle, rest).await?.into(),
         b"PAUSE" => client_pause::pause(handle, rest).await?,
@@ -140,96 +140,21 @@ async fn unblock_on_node(handle: &Handle, args: &[Vec<u8>]) -> Result<bool> {
     Ok(handle.caller().on_all_cores(unblock).await?.contains(&true))
 }
 
-async fn list_on_node(handle: &Handle, args: &[Vec<u8>]) -> Result<String> {
-    let mut ids: Option<Vec<i64>> = None;
-    let mut type_filter = None;
-    match args.split_first() {
-        None => {}
-        Some((arg, rest)) if is_keyword(arg, "ID") && !rest.is_empty() => {
-            let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
-            ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
-        }
-        Some((arg, [kind])) if is_keyword(arg, "TYPE") => {
-            type_filter = Some(parse_client_type(kind)?);
-        }
-        Some(_) => return Err(Failure::Syntax),
-    }
-    let list = move |host: &mut ServerCore| {
-        let mut lines = Vec::new();
-        for session in host.server.sessions() {
-            let client = &session.client;
-            if type_filter.is_none_or(|kind| kind == client_type(client)) {
-                let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
-                lines.push((client.id, describe_client(client, &host.state, memory, unread)));
-            }
-        }
-        lines
-    };
+async fn list_on_node(handle: &Handle, command: &ClientCommand) -> Result<String> {
+    let filter = ClientFilter::parse(handle, &command.arguments[2..], command.caller, None)?;
+    let list = move |host: &mut ServerCore| select_clients(host, &filter);
     let mut lines = on_all_clients(handle, list).await?.into_iter().flatten().collect::<Vec<_>>();
     lines.sort_unstable();
-    let is_listed = |id: u64| {
-        ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
+    Ok(lines.into_iter().map(|(_, line)| line).collect())
+}
+
+/// Returns the IDs and the descriptions of the selected clients of a core.
+fn select_clients(host: &ServerCore, filter: &ClientFilter) -> Vec<(u64, String)> {
+    let describe = |session: &Session| {
+        let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
+        (session.client.id, describe_client(&session.client, &host.state, memory, unread))
     };
-    Ok(lines.into_iter().filter(|(id, _)| is_listed(*id)).map(|(_, line)| line).collect())
-}
-
-/// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
-fn parse_client_type(arg: &[u8]) -> Result<&'static str> {
-    let types = ["normal", "pubsub", "master", "replica", "slave"];
-    let known = types.into_iter().find(|it| is_keyword(arg, it));
-    known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
-}
-
-const fn client_type(client: &Client) -> &'static str {
-    if client.is_subscribed() { "pubsub" } else { "normal" }
-}
-
-/// The clients that `CLIENT KILL` selects.
-#[derive(Clone, Default)]
-struct KillFilter {
-    id: Option<u64>,
-    address: Option<Vec<u8>>,
-    local_address: Option<Vec<u8>>,
-    age_min: Option<Duration>,
-    client_type: Option<&'static str>,
-    user: Option<String>,
-    /// The client that is exempt because of `SKIPME`.
-    skipped_client: Option<u64>,
-}
-
-fn parse_kill(handle: &Handle, command: &ClientCommand) -> Result<KillFilter> {
-    let mut filter = KillFilter { skipped_client: Some(command.caller), ..KillFilter::default() };
-    for pair in command.arguments[2..].chunks(2) {
-        let [arg, value] = pair else { return Err(Failure::Syntax) };
-        match arg {
-            _ if is_keyword(arg, "ID") => {
-                let id = integer(value).ok().and_then(|id| u64::try_from(id).ok());
-                let text = "ERR client-id should be greater than 0";
-                filter.id = Some(id.filter(|id| *id > 0).ok_or_else(|| Failure::text(text))?);
-            }
-            _ if is_keyword(arg, "ADDR") => filter.address = Some(value.clone()),
-            _ if is_keyword(arg, "LADDR") => filter.local_address = Some(value.clone()),
-            _ if is_keyword(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
-            _ if is_keyword(arg, "USER") => {
-                let name = text(value);
-                if handle.node().server().users.get(&name).is_none() {
-                    return Err(Failure::text(format!("ERR No such user '{name}'")));
-                }
-                filter.user = Some(name);
-            }
-            _ if is_keyword(arg, "MAXAGE") => {
-                let age = u64::try_from(integer(value)?).map_err(|_| Failure::Syntax)?;
-                filter.age_min = Some(Duration::from_secs(age));
-            }
-            _ if is_keyword(arg, "SKIPME") => match value {
-                _ if is_keyword(value, "yes") => filter.skipped_client = Some(command.caller),
-                _ if is_keyword(value, "no") => filter.skipped_client = None,
-                _ => return Err(Failure::Syntax),
-            },
-            _ => return Err(Failure::Syntax),
-        }
-    }
-    Ok(filter)
+    host.server.sessions().map(describe).filter(|(id, line)| filter.selects(*id, line)).collect()
 }
 
 /// Returns true for `CLIENT KILL addr:port`.
@@ -239,36 +164,20 @@ const fn is_legacy_kill(arguments: &[Vec<u8>]) -> bool {
 
 /// Returns the number of clients that it has closed.
 async fn kill_on_node(handle: &Handle, command: &ClientCommand) -> Result<usize> {
-    let filter = if is_legacy_kill(&command.arguments) {
-        KillFilter { address: Some(command.arguments[2].clone()), ..KillFilter::default() }
-    } else {
-        parse_kill(handle, command)?
-    };
     let caller = command.caller;
+    let filter = if is_legacy_kill(&command.arguments) {
+        ClientFilter::of_address(&command.arguments[2])
+    } else {
+        ClientFilter::parse(handle, &command.arguments[2..], caller, Some(caller))?
+    };
     let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, caller);
     Ok(on_all_clients(handle, kill).await?.into_iter().sum())
 }
 
 /// Closes the selected clients. The client that sent the command is closed after it receives the
 /// reply.
-fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, caller: u64) -> usize {
-    let now = host.state.now;
-    let address_matches = |expected: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
-        expected.is_none() || *expected == address.map(|it| it.to_redis_format().into_bytes())
-    };
-    let is_selected = |session: &&Session| {
-        let client = &session.client;
-        let age = now.saturating_duration_since(client.connected_at);
-        filter.client_type.is_none_or(|expected| expected == client_type(client))
-            && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
-            && filter.skipped_client != Some(client.id)
-            && filter.id.is_none_or(|id| id == client.id)
-            && address_matches(&filter.address, Some(&client.address))
-            && address_matches(&filter.local_address, client.local_address.as_ref())
-            && filter.age_min.is_none_or(|age_min| age >= age_min)
-    };
-    let selected: Vec<u64> =
-        host.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
+fn kill_on_core(host: &mut ServerCore, filter: &ClientFilter, caller: u64) -> usize {
+    let selected: Vec<u64> = select_clients(host, filter).into_iter().map(|it| it.0).collect();
     let kill = |id: &u64| {
         if *id == caller { host.server.close_after_replies(*id) } else { host.server.kill(*id) }
     };

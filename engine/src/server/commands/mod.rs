@@ -2,6 +2,7 @@
 //! [`gridkv_core::commands`].
 
 mod acl;
+mod client_filter;
 pub(crate) mod client_pause;
 pub(crate) mod clients;
 pub(crate) mod cluster;

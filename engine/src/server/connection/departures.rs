@@ -1,9 +1,11 @@
-//! Clients that leave, or should leave, while their requests wait for a majority.
+//! Clients that leave, or should leave, while their requests wait for a majority or for the end of a
+//! pause.
 //!
 //! Client libraries reconnect after a closed connection, but many treat an error reply as fatal. A client
 //! that should move to another node therefore receives the replies before the first such error, and then
 //! the end of the connection.
 
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,24 @@ use crate::server::state::ServerState;
 /// A connection that has not been read for this long is checked for its end.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
+/// Returns true if the peer has closed its side of a connection, even if input is unread.
+fn has_ended(socket: BorrowedFd<'_>) -> bool {
+    let mut sockets = [PollFd::from_borrowed_fd(socket, PollFlags::RDHUP)];
+    poll(&mut sockets, Some(&Timespec::default())) == Ok(1)
+}
+
 impl Server {
+    /// Drops the requests that `CLIENT PAUSE` has held, if their clients have left meanwhile. Such a client
+    /// would lose what it pops, and may have repeated its writes.
+    pub(in crate::server) fn drop_abandoned_input(&mut self) {
+        let sessions = self.sessions.iter_mut().flatten().chain(self.detached.values_mut());
+        for session in sessions.filter(|it| it.transport.is_stalled) {
+            if session.is_eof || self.ring.socket(session.connection).is_some_and(has_ended) {
+                session.begin_close();
+            }
+        }
+    }
+
     /// Selects the clients that get a closed connection instead of an error, among those that are served.
     pub(in crate::server) fn dismiss_only(&mut self, is_selected: impl Fn(&Client) -> bool) {
         for session in self.sessions.iter_mut().flatten() {
@@ -36,10 +55,6 @@ impl Server {
         let sessions = self.sessions.iter_mut().flatten().chain(self.detached.values_mut());
         for session in sessions.filter(|it| it.is_paused || !it.is_drained()) {
             let is_unread = session.is_paused && session.client.active_at + PAUSE_MIN < state.now;
-            let has_ended = |socket| {
-                let mut sockets = [PollFd::from_borrowed_fd(socket, PollFlags::RDHUP)];
-                poll(&mut sockets, Some(&Timespec::default())) == Ok(1)
-            };
             // The error of one request would cut off the reply to another, such as a late pop.
             let may_move =
                 session.is_dismissed && session.client.wants_close && session.has_single_request();
