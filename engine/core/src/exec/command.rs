@@ -419,6 +419,9 @@ impl Command {
 
     /// Returns the keys of a request.
     pub fn key_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        if let (Run::Key(_), Some(key)) = (self.run, args.get(self.keys.first)) {
+            return smallvec::smallvec![*key];
+        }
         self.key_positions(args).map(|at| args[at]).collect()
     }
 

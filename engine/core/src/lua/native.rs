@@ -175,6 +175,11 @@ pub(super) fn format_number(number: f64, digit_count: usize) -> String {
     if number.is_nan() {
         return if number.is_sign_negative() { "-nan" } else { "nan" }.to_owned();
     }
+    // An integer with few enough digits needs no rounding. Zero may have a sign.
+    let integer = number as i32;
+    if f64::from(integer) == number && integer != 0 && digit_count >= 10 {
+        return itoa::Buffer::new().format(integer).to_owned();
+    }
     let scientific = format!("{number:.*e}", digit_count - 1);
     // Infinity has no exponent.
     let Some((mantissa, exponent)) = scientific.split_once('e') else { return scientific };

@@ -191,8 +191,12 @@ impl Decoder<'_> {
             let rest = &self.text[self.position..];
             let (plain, rest) =
                 rest.split_at(memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len()));
-            out.extend_from_slice(plain);
             self.position += plain.len();
+            if out.is_empty() && rest.starts_with(b"\"") {
+                self.position += 1;
+                return Ok(Token::Scalar(Value::String(self.call.lua.create_string(plain)?)));
+            }
+            out.extend_from_slice(plain);
             let escape = match rest {
                 [b'"', ..] => break,
                 [b'\\', b'u', ..] => unicode_escape(rest).ok_or("invalid unicode escape code"),
