@@ -51,7 +51,7 @@ RUNS = dict(
     cluster_hit_rate=lambda: script("cluster_hit_rate", binary),
     defaults=lambda: script("defaults", directory, binary, "valkey-server", "--short"),
     fan_out=lambda: script("fan_out", binary, "valkey-server"),
-    instructions=lambda: script("instructions", directory, binary, binary, 640),
+    instructions=lambda: script("instructions", directory, binary, "valkey-server", "--layers", "--pipelines", 1),
     migration=lambda: script("migration", directory, binary, "valkey-server", 10),
     pipelines=lambda: script("pipelines", directory, binary),
     resident=lambda: script("resident", binary, LIMIT_MIB="16"),
