@@ -1,7 +1,8 @@
 //! A *delta* turns one version of a value, its *base*, into a later one.
 //!
 //! ```text
-//!   delta | version of the base, 10 | new length | edit | edit | ... |
+//!   delta | version of the base, 10 | body |
+//!   body  | new length | edit | edit | ... |
 //!   edit  | unchanged bytes before it | length and kind | operand |
 //! ```
 //!
@@ -25,8 +26,9 @@ use super::{NodeId, Timestamp, Version};
 pub const VALUE_BYTES_MIN: usize = 256;
 /// Bytes move only within values up to this size. Other deltas are applied in place.
 pub const MOVABLE_BYTES_MAX: usize = 16 << 10;
+/// The size of the version that precedes the body.
+pub const VERSION_BYTES: usize = 10;
 
-const VERSION_BYTES: usize = 10;
 const LITERAL: usize = 0;
 const MOVE: usize = 1;
 const MOVE_AND_ADD: usize = 2;
@@ -42,6 +44,15 @@ pub fn base_version(delta: &[u8]) -> Option<Version> {
     let (timestamp, rest) = delta.split_first_chunk()?;
     let node = NodeId(u16::from_le_bytes(*rest.first_chunk()?));
     Some(Version { timestamp: Timestamp(u64::from_le_bytes(*timestamp)), node })
+}
+
+/// Returns the start of a delta whose base has this version.
+#[inline]
+pub fn encode_version(base: Version) -> [u8; VERSION_BYTES] {
+    let mut bytes = [0; _];
+    bytes[..8].copy_from_slice(&base.timestamp.0.to_le_bytes());
+    bytes[8..].copy_from_slice(&base.node.0.to_le_bytes());
+    bytes
 }
 
 /// Replaces `out` with the delta from `old` to `new`. Returns false instead if that would exceed
@@ -84,9 +95,13 @@ pub fn bytes_max(changed: &[Range<usize>]) -> usize {
 ///
 /// Returns `None` if the delta is malformed or the result would exceed `bytes_max`. `value` is then
 /// arbitrary.
-pub fn apply(mut delta: &[u8], value: &mut Vec<u8>, bytes_max: usize) -> Option<()> {
-    let delta = &mut delta;
-    delta.split_off(..VERSION_BYTES)?;
+pub fn apply(delta: &[u8], value: &mut Vec<u8>, bytes_max: usize) -> Option<()> {
+    apply_body(delta.get(VERSION_BYTES..)?, value, bytes_max)
+}
+
+/// Like [`apply`], for a delta without its version.
+pub fn apply_body(mut body: &[u8], value: &mut Vec<u8>, bytes_max: usize) -> Option<()> {
+    let delta = &mut body;
     let len = take_number(delta).filter(|len| *len <= bytes_max)?;
     let old = if value.len() <= MOVABLE_BYTES_MAX { value.clone() } else { Vec::new() };
     value.resize(len, 0);
@@ -118,7 +133,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<usize> {
     Some(digits.rfold(0, |number, byte| number << 7 | usize::from(byte & 0x7f)))
 }
 
-struct Writer<'a> {
+pub(super) struct Writer<'a> {
     out: &'a mut Vec<u8>,
     /// The end of the last edit.
     end: usize,
@@ -127,14 +142,41 @@ struct Writer<'a> {
 impl<'a> Writer<'a> {
     fn new(base: Version, len: usize, out: &'a mut Vec<u8>) -> Self {
         out.clear();
-        out.extend(base.timestamp.0.to_le_bytes());
-        out.extend(base.node.0.to_le_bytes());
+        out.extend(encode_version(base));
+        Self::body(len, out)
+    }
+
+    /// Appends the body for a value of `len` bytes to `out`.
+    #[inline]
+    pub(super) fn body(len: usize, out: &'a mut Vec<u8>) -> Self {
         let mut writer = Self { out, end: 0 };
         writer.number(len);
         writer
     }
 
-    fn number(&mut self, mut number: usize) {
+    /// Returns the length of the buffer.
+    #[inline]
+    pub(super) const fn len(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Appends the low `len` bytes of `word`, at most 8. A copy of fixed length needs no call.
+    #[inline(always)]
+    fn word(&mut self, word: u64, len: usize) {
+        let end = self.out.len() + len;
+        self.out.extend_from_slice(&word.to_le_bytes());
+        self.out.truncate(end);
+    }
+
+    #[inline(always)]
+    fn number(&mut self, number: usize) {
+        match short_number(number) {
+            Some((word, len)) => self.word(word, len),
+            None => self.long_number(number),
+        }
+    }
+
+    fn long_number(&mut self, mut number: usize) {
         while number >= 0x80 {
             self.out.push(number.to_le_bytes()[0] | 0x80);
             number >>= 7;
@@ -142,20 +184,36 @@ impl<'a> Writer<'a> {
         self.out.push(number.to_le_bytes()[0]);
     }
 
+    #[inline(always)]
     fn edit(&mut self, range: &Range<usize>, kind: usize) {
-        self.number(range.start - self.end);
-        self.number(range.len() << 2 | kind);
+        let (gap, header) = (range.start - self.end, range.len() << 2 | kind);
+        if let (Some((low, low_len)), Some((high, high_len))) =
+            (short_number(gap), short_number(header))
+        {
+            self.word(low | high << (8 * low_len), low_len + high_len);
+        } else {
+            self.long_number(gap);
+            self.long_number(header);
+        }
         self.end = range.end;
     }
 
-    fn literal(&mut self, new: &[u8], range: Range<usize>) {
-        if !range.is_empty() {
-            self.edit(&range, LITERAL);
-            self.out.extend_from_slice(&new[range]);
+    #[inline(always)]
+    pub(super) fn literal(&mut self, new: &[u8], range: Range<usize>) {
+        if range.is_empty() {
+            return;
+        }
+        self.edit(&range, LITERAL);
+        match new[..range.end].last_chunk::<WORD>() {
+            Some(last) if range.len() <= WORD => {
+                self.word(u64::from_le_bytes(*last) >> (8 * (WORD - range.len())), range.len());
+            }
+            _ => self.out.extend_from_slice(&new[range]),
         }
     }
 
-    fn copy(&mut self, Match { range, from, addend }: &Match) {
+    #[inline(always)]
+    pub(super) fn copy(&mut self, Match { range, from, addend }: &Match) {
         if (*from, *addend) != (range.start, 0) {
             self.edit(range, if *addend == 0 { MOVE } else { MOVE_AND_ADD });
             self.number(*from);
@@ -166,11 +224,22 @@ impl<'a> Writer<'a> {
     }
 }
 
+/// Returns the encoding of a number and its length, if that is at most two bytes.
+#[inline(always)]
+const fn short_number(number: usize) -> Option<(u64, usize)> {
+    let number = number as u64;
+    match number {
+        ..0x80 => Some((number, 1)),
+        0x80..0x4000 => Some((number & 0x7f | 0x80 | number >> 7 << 8, 2)),
+        _ => None,
+    }
+}
+
 /// A range of the new value that follows from the bytes at `from` in the old one.
-struct Match {
-    range: Range<usize>,
-    from: usize,
-    addend: u16,
+pub(super) struct Match {
+    pub(super) range: Range<usize>,
+    pub(super) from: usize,
+    pub(super) addend: u16,
 }
 
 struct Search<'a> {
@@ -246,14 +315,18 @@ impl Search<'_> {
 }
 
 /// Returns the number of equal bytes at the start.
-fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    fn equal_bytes<const N: usize>(a: &[u8], b: &[u8]) -> usize {
-        let pairs = a.as_chunks::<N>().0.iter().zip(b.as_chunks().0);
-        N * pairs.take_while(|(a, b)| a == b).count()
+#[inline]
+pub fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    let blocks = a.as_chunks::<32>().0.iter().zip(b.as_chunks::<32>().0);
+    let mut len = 32 * blocks.take_while(|(a, b)| a == b).count();
+    for (a, b) in a[len..].as_chunks::<WORD>().0.iter().zip(b[len..].as_chunks::<WORD>().0) {
+        let difference = u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b);
+        len += difference.trailing_zeros() as usize / 8;
+        if difference != 0 {
+            return len;
+        }
     }
-    let mut len = equal_bytes::<32>(a, b);
-    len += equal_bytes::<WORD>(&a[len..], &b[len..]);
-    len + equal_bytes::<1>(&a[len..], &b[len..])
+    len + a[len..].iter().zip(&b[len..]).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! - [`archive`]: the form in which messages are sent
 //! - [`cutoffs`]: the effect of `FLUSHDB`
 //! - [`delta`]: the difference between two versions of a value
+//! - [`edits`]: that difference, tracked while the value is edited
 //! - [`time`]: instants and wall times, which callers pass in
 //! - [`hlc`]: the hybrid logical clock, the source of versions
 //! - [`digest`]: summaries of token ranges
@@ -14,6 +15,7 @@ pub mod archive;
 pub mod cutoffs;
 pub mod delta;
 pub mod digest;
+pub mod edits;
 pub mod endpoint;
 pub mod field_expiries;
 pub mod hlc;

@@ -101,6 +101,13 @@ impl Id {
         key
     }
 
+    /// Returns the key of another page of the same collection. That is cheaper than [`Id::page_key`].
+    #[inline]
+    pub(crate) fn sibling_key(mut key: PageKey, number: u32) -> PageKey {
+        key[24..].copy_from_slice(&number.to_le_bytes());
+        key
+    }
+
     pub(crate) fn owner_key(self) -> PageKey {
         let mut key = self.page_key(0);
         key[11] = OWNER;

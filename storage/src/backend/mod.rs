@@ -41,6 +41,7 @@ use std::time::Duration;
 use ambassador::delegatable_trait;
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
 pub use self::error::{DataLoss, Error, ReadError};
@@ -239,6 +240,24 @@ pub trait Records {
     /// Panics if the batch was not admitted.
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         apply_admitted(self, mutations, now);
+    }
+
+    /// Like [`Records::apply_all`]. `edits` has an element for each mutation, which may describe how its
+    /// value differs from the stored one. A store can log that instead of the value.
+    ///
+    /// If the last edits of a hidden record are damaged, the store may recover an earlier version of it
+    /// without an error. The caller must be able to detect that.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the batch was not admitted, and may panic if edits do not fit their values.
+    fn apply_edited(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        _edits: &[Option<&Edits>],
+        now: WallTime,
+    ) {
+        self.apply_all(mutations, now);
     }
 
     /// Lets several calls of [`Records::apply_all`] apply the batch that was just admitted, or returns

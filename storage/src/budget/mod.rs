@@ -429,7 +429,7 @@ impl Lease {
 
     /// Publishes the claim of the store's cache, and returns its size.
     fn borrow_cache(&self, store: &dyn Storage, mut total_bytes: u64) -> u64 {
-        let used_bytes = store.log_stats().map_or(0, |it| it.cache_bytes);
+        let used_bytes = store.log_stats().map_or(0, |it| it.cache_bytes + it.dirty_bytes);
         let ledgers = &mut *self.budget.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = self.limits.memory_bytes {
             let claimed: u64 = ledgers.records.iter().flatten().map(|it| it.used_bytes).sum();

@@ -37,7 +37,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the size of the key and value of a record, which may have changed since its image.
-    fn current_bytes(&self, token: Token, meta: &RecordMeta) -> usize {
+    pub(super) fn current_bytes(&self, token: Token, meta: &RecordMeta) -> usize {
         let dirty = self.dirty.at(token).filter(|it| it.meta.location == meta.location);
         dirty.map_or(meta.payload_bytes as usize, Dirty::payload_bytes)
     }
@@ -80,9 +80,17 @@ impl<D: Disk> FileStorage<D> {
         now: WallTime,
         priority: Priority,
     ) -> Result<(), Error> {
-        let priority = self.prepare_batch(mutations, now, priority)?;
+        mutations.iter().try_for_each(|(_, mutation)| check_size(mutation))?;
         let bytes = self.batch_bytes(mutations)?;
-        self.make_room(bytes);
+        // Looking up the old records is needed only if a resource may be scarce.
+        let is_plentiful = self.memory_bytes_max.is_none()
+            && mutations.last().is_some_and(|(_, it)| it.value.is_some())
+            && self.log.fits_commit(bytes, mutations.len())
+            && !self.log.is_throttled()
+            && !self.log.is_short()
+            && !self.log.is_blocked();
+        let priority =
+            if is_plentiful { priority } else { self.prepare_batch(mutations, now, priority)? };
         self.with_space(priority, |log, priority| log.admit(bytes, priority))
     }
 

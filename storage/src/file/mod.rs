@@ -77,10 +77,11 @@ use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
-use self::dirty::{DeltaLog, DirtySet};
+use self::dirty::{DirtySet, ImageSchedule};
 pub use self::error::RecoveryError;
 use self::eviction::state::Evictor;
 pub(crate) use self::extent::verify_segment_sizes;
+use self::format::attachments::DeltaBuilder;
 use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
@@ -146,7 +147,10 @@ pub struct FileStorage<D> {
     recovered_heads: Vec<(crate::HeadKey, Vec<u8>)>,
     cache: MemoryStorage,
     dirty: DirtySet,
-    deltas: DeltaLog,
+    images: ImageSchedule,
+    /// Within a batch, the deltas that are to be attached to the next one.
+    delta: DeltaBuilder,
+    spare_delta: Vec<u8>,
     reads: Reads,
     scan_reads: ScanReads,
     compaction: Compaction,
@@ -393,7 +397,6 @@ impl<D: Disk> FileStorage<D> {
 
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
         let bytes = record_bytes(payload_bytes(append.mutation));
-        self.make_room(bytes);
         let location = self.with_space(append.priority, |log, priority| {
             log.append(&Append { priority, ..*append })
         })?;
@@ -533,7 +536,7 @@ impl<D: Disk> FileStorage<D> {
                 Tombstones::Drop => self.index.live_bytes() + self.evictor.memory_bytes(),
             };
         let free_bytes = max_bytes.saturating_sub(index_bytes);
-        self.deltas.memory_bytes_max = Some(free_bytes / 8);
+        self.images.memory_bytes_max = Some(free_bytes / 8);
         let has_more = self.cache.trim(free_bytes.saturating_sub(self.dirty.memory_bytes()), now);
         self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;
@@ -574,7 +577,6 @@ impl<D: Disk> FileStorage<D> {
     fn quiesce(&mut self) {
         loop {
             self.poll_completions();
-            self.log_deferred();
             self.log.request_commit();
             self.log.tick(self.log.now());
             let is_reading =

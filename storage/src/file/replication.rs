@@ -135,7 +135,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
                 && token <= span.last
                 && self.is_replicable(&meta)
             {
-                visit(token, meta.version);
+                visit(token, self.current(key_id, meta).version);
             }
         });
         Ok(next.and_then(|position| self.range.token_at(position)))
@@ -144,8 +144,6 @@ impl<D: Disk> Replicable for FileStorage<D> {
     /// The records become garbage in their segments, which are compacted and freed as usual. Until
     /// then, a purge record makes recovery skip them.
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        // This may move records, so it precedes the scan.
-        self.log_deferred();
         let mut purged = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
@@ -268,7 +266,7 @@ impl<D: Disk> FileStorage<D> {
         let mut bytes = 0;
         let mut resume_at = None;
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
-            let token = self.range.token_at(key_id.position);
+            let (token, meta) = (self.range.token_at(key_id.position), self.current(key_id, meta));
             if !token.is_some_and(|token| filter(token, &meta)) {
                 return;
             }

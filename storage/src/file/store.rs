@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
 use super::dirty::Dirty;
@@ -36,6 +37,17 @@ const LOADED_BYTES_MAX: usize = 64 << 20;
 const PENDING_SAMPLES_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
+    /// Has `apply` write an admitted batch.
+    #[inline]
+    fn apply_batch(&mut self, apply: impl FnOnce(&mut Self)) {
+        // `admit` has reserved the memory, so the limit must not reject part of the batch.
+        let saved_limit = self.memory_bytes_max.take();
+        self.log.set_in_batch(true);
+        apply(self);
+        self.log.set_in_batch(false);
+        self.memory_bytes_max = saved_limit;
+    }
+
     /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
     fn merge(
         &mut self,
@@ -46,7 +58,6 @@ impl<D: Disk> FileStorage<D> {
     ) -> Result<Applied, Error> {
         self.now = now;
         check_size(mutation)?;
-        self.separate_deferred(mutation);
         let (key_id, mut meta) = self.locate(token, mutation.key);
         if self.tombstones == Tombstones::Drop
             && meta.is_some_and(|meta| is_expired(meta.expires_at, now))
@@ -201,7 +212,6 @@ impl<D: Disk> Records for FileStorage<D> {
         let priority = if is_consumer { Priority::Consumer } else { Priority::Client };
         let priority = self.prepare_batch(mutations, now, priority)?;
         let bytes = reservation_bytes(self.batch_bytes(mutations)?);
-        self.make_room(bytes);
         self.with_space(priority, |log, priority| log.reserve(bytes, priority))
     }
 
@@ -217,18 +227,23 @@ impl<D: Disk> Records for FileStorage<D> {
             return Err(Error::Busy(self.reads.wait_for_batch()));
         }
         let bytes = self.batch_bytes(mutations)?;
-        self.make_room(bytes);
         self.log.admit_reserved(bytes);
         Ok(())
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        // `admit` has reserved the memory, so the limit must not reject part of the batch.
-        let saved_limit = self.memory_bytes_max.take();
-        self.log.set_in_batch(true);
-        apply_admitted(self, mutations, now);
-        self.log.set_in_batch(false);
-        self.memory_bytes_max = saved_limit;
+        self.apply_batch(|store| apply_admitted(store, mutations, now));
+    }
+
+    fn apply_edited(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+        now: WallTime,
+    ) {
+        assert_eq!(mutations.len(), edits.len(), "each mutation has an element");
+        self.now = now;
+        self.apply_batch(|store| store.apply_with_edits(mutations, edits));
     }
 
     fn begin_batch(&mut self) -> bool {
@@ -309,7 +324,6 @@ impl<D: Disk> Log for FileStorage<D> {
         self.log.set_now(now);
         self.log.disk.watch(now);
         self.poll_completions();
-        self.log_deferred();
         self.evict();
         self.write_due_images();
         self.log.tick(now);
@@ -380,7 +394,6 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll_back(&mut self, undone: RangeInclusive<Timestamp>) -> io::Result<()> {
-        self.log_deferred();
         self.undo(&undone)
     }
 
@@ -420,7 +433,6 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll(&mut self) -> Result<(), Error> {
-        self.log_deferred();
         self.with_space(Priority::Client, Wal::force_roll)
     }
 
@@ -576,7 +588,6 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             self.cleared = self.cleared.max(version);
             return Ok(());
         }
-        self.log_deferred();
         let is_newest = version >= self.log.version_max;
         let location = self.append_clear(version)?;
         self.floor = self.floor.max(version);
@@ -584,7 +595,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.log.floor = self.floor;
         self.removal_position = self.log.appended();
         self.cache.remove_all();
-        self.dirty.clear(version);
+        self.clear_dirty(version);
         let remaining = self.index.clear(version);
         self.is_reclaiming_memory = true;
         let clear_segment = self.log.file(location.file).id;
@@ -638,14 +649,16 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.cache_bytes_max = cache_bytes_max;
         // The cache gets at most half, which leaves the rest to the index.
         let half = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
-        self.cache.set_memory_limit(Some(cache_bytes_max.min(half)), Eviction::Lfu);
+        self.images.deducted_bytes = self.dirty.memory_bytes();
+        let clean_bytes = cache_bytes_max.saturating_sub(self.images.deducted_bytes);
+        self.cache.set_memory_limit(Some(clean_bytes.min(half)), Eviction::Lfu);
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
         self.evictor.configure(memory_bytes_max, eviction, self.index.live_bytes());
         self.memory_bytes_max = memory_bytes_max;
         self.set_cache_limit(self.cache_bytes_max);
-        self.deltas.memory_bytes_max = memory_bytes_max.map(|bytes| bytes / 16);
+        self.images.memory_bytes_max = memory_bytes_max.map(|bytes| bytes / 16);
         self.is_reclaiming_memory = true;
     }
 }

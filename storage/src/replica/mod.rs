@@ -40,6 +40,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
 use std::rc::Rc;
 
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
@@ -517,14 +518,14 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
-    /// See [`Records::apply_all`](crate::Records::apply_all).
-    pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        let ChangeConsumers { changes, observer, databases, .. } = &mut self.consumers;
-        let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
-        databases.track(&mut *self.store, keys, |store| (store.apply_all(mutations, now), true));
-        for (token, mutation) in mutations {
-            on_applied(observer.as_ref(), changes, *token, mutation);
-        }
+    /// `edits` is empty, or as in [`Records::apply_edited`](crate::Records::apply_edited).
+    pub fn apply_all(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+        now: WallTime,
+    ) {
+        self.consumers.write_all(&mut *self.store, mutations, edits, now);
     }
 
     /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and

@@ -3,6 +3,8 @@
 use std::iter::once;
 use std::rc::Rc;
 
+use gridkv_cluster::model::edits::Edits;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::quorum::{Applied, RecordError, RecordStore};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
@@ -73,6 +75,33 @@ impl ChangeConsumers {
             }
             (result, has_won)
         })
+    }
+
+    /// Applies an admitted batch, and notifies the consumers. They ignore the contents of pages, so they do
+    /// not learn of a hidden record that is only edited.
+    #[inline]
+    pub(super) fn write_all(
+        &mut self,
+        store: &mut dyn Storage,
+        mutations: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+        now: WallTime,
+    ) {
+        let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
+        self.databases.track(store, keys, |store| {
+            if edits.is_empty() {
+                store.apply_all(mutations, now);
+            } else {
+                store.apply_edited(mutations, edits, now);
+            }
+            ((), true)
+        });
+        for (index, (token, mutation)) in mutations.iter().enumerate() {
+            let is_edited = edits.get(index).copied().flatten().is_some_and(|it| !it.is_empty());
+            if !(is_edited && is_hidden(mutation.key)) {
+                on_applied(self.observer.as_ref(), &mut self.changes, *token, mutation);
+            }
+        }
     }
 
     #[inline]

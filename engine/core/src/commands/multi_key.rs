@@ -10,6 +10,7 @@ use crate::exec::scope::TxnScope;
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::{Owner, Paging};
+use crate::shard::view::pages::PageWrite;
 use crate::shard::{Key, Versioned};
 use crate::types::btree::open::assign_id;
 use crate::types::btree::pager::PageSource;
@@ -183,8 +184,9 @@ fn move_pages(
     let mut owner = Vec::new();
     Owner { root_key: to.bytes, page_count }.encode(&mut owner);
     let used = copies.iter().zip(0..).filter(|(copy, _)| copy.is_some());
-    let mut pages: Vec<_> = used.map(|(it, at)| (paging.id.page_key(at), it.as_deref())).collect();
-    pages.push((paging.id.owner_key(), Some(&owner)));
+    let mut pages: Vec<_> =
+        used.map(|(it, at)| PageWrite::whole(paging.id.page_key(at), it.as_deref())).collect();
+    pages.push(PageWrite::whole(paging.id.owner_key(), Some(&owner)));
     scope.view.write_pages(&pages, None)
 }
 

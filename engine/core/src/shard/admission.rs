@@ -4,6 +4,7 @@
 //! `XREADGROUP` records pending entries, and a worker's script moves a job to a list of active ones.
 //! As in Valkey, admission therefore depends on the command, and not only on its growth.
 
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Mutation, Token};
 use gridkv_storage::backend::Reservation;
@@ -30,8 +31,17 @@ impl Role {
 impl Store {
     /// Applies admitted mutations atomically: after a crash, either all or none are present.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
+        self.apply_edited(mutations, &[]);
+    }
+
+    /// Like [`Self::apply_all`]. See [`gridkv_storage::replica::ReplicaStore::apply_all`] for `edits`.
+    pub(crate) fn apply_edited(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+    ) {
         if !mutations.is_empty() {
-            self.shard.replica.apply_all(mutations, self.shard.now);
+            self.shard.replica.apply_all(mutations, edits, self.shard.now);
             self.on_write();
         }
     }

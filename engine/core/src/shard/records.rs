@@ -38,6 +38,22 @@ impl Store {
         }
     }
 
+    /// Like [`Self::lookup`], for a page. It does not hold the reply, and is no access.
+    #[inline]
+    pub(super) fn peek_page(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
+        if self.is_blocking {
+            self.prepare_read(key)?;
+        }
+        match self.shard.replica.store().peek(key.token, key.bytes, self.shard.now) {
+            Lookup::Found(record) => {
+                self.shard.budget.add(record.value.len());
+                Ok(Some(record.value))
+            }
+            Lookup::Absent => Ok(None),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
+        }
+    }
+
     /// Writes a tombstone for an absent key, without reporting a change.
     pub(crate) fn erase(&mut self, key: Key<'_>) -> Result<()> {
         let Shard { replica, clock, now, .. } = &mut self.shard;

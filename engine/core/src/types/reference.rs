@@ -38,21 +38,33 @@ impl Reference {
     }
 
     /// Returns `head`, followed by the encoded member.
-    #[inline]
+    #[inline(always)]
     pub(super) fn encode(&self, head: &[u8], member: &[u8]) -> Buffer {
-        let mut key = Buffer::new();
-        self.encode_to(head, member, |bytes| key.extend_from_slice(bytes));
+        let (len, code) = self.split(member);
+        let mut key = Buffer::from_slice(head);
+        if let Some(code) = code {
+            key.push(code);
+        }
+        key.extend_from_slice(&member[len..]);
         key
+    }
+
+    /// Returns the length of the prefix that a member shares, and its code if there is a reference.
+    #[inline(always)]
+    fn split(&self, member: &[u8]) -> (usize, Option<u8>) {
+        let len = self.0.iter().zip(member).take_while(|(a, b)| a == b).count();
+        let [code, ..] = len.to_le_bytes();
+        let code = if member.get(len) < self.0.get(len) { code } else { !code };
+        (len, (!self.0.is_empty()).then_some(code))
     }
 
     /// Like [`Reference::encode`], in pieces.
     #[inline(always)]
     pub(super) fn encode_to(&self, head: &[u8], member: &[u8], mut write: impl FnMut(&[u8])) {
-        let len = self.0.iter().zip(member).take_while(|(a, b)| a == b).count();
+        let (len, code) = self.split(member);
         write(head);
-        if !self.0.is_empty() {
-            let [code, ..] = len.to_le_bytes();
-            write(&[if member.get(len) < self.0.get(len) { code } else { !code }]);
+        if let Some(code) = code {
+            write(&[code]);
         }
         write(&member[len..]);
     }

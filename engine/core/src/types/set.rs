@@ -13,10 +13,11 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::btree::node::key_prefix;
 use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
 use super::reference::Reference;
 use super::{Buffer, take, try_visit};
-use crate::coroutine::paced;
+use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Halt, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View};
@@ -63,6 +64,23 @@ impl Strings {
     fn iter(&self) -> impl Iterator<Item = &[u8]> {
         (0..self.ranges.len()).map(|index| self.get(index))
     }
+
+    /// Returns the positions of the distinct strings in ascending order. Sorted runs are only merged.
+    pub(super) fn sorted_positions(&self) -> Vec<usize> {
+        let mut order: Vec<_> = paced(self.iter()).map(key_prefix).zip(0..).collect();
+        let compare = |a: &(u64, usize), b: &(u64, usize)| {
+            a.0.cmp(&b.0).then_with(|| self.get(a.1).cmp(self.get(b.1)))
+        };
+        sort_by(&mut order, compare);
+        let distinct = order.chunk_by(|a, b| compare(a, b).is_eq());
+        paced(distinct).map(|equal| equal[0].1).collect()
+    }
+
+    /// Adds the key of a member: `head`, followed by its encoding.
+    #[inline]
+    pub(super) fn push_key(&mut self, reference: &Reference, head: &[u8], member: &[u8]) {
+        self.push_with(|out| reference.encode_to(head, member, |it| out.extend_from_slice(it)));
+    }
 }
 
 pub(super) fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
@@ -86,6 +104,21 @@ impl<'s> Set<'_, 's> {
     pub(crate) fn insert(&mut self, member: &[u8]) -> Result<bool> {
         let reference = &Reference::for_insert(self.0, member)?;
         self.0.insert(MEMBERS, &member_key(reference, member), &[])
+    }
+
+    /// Fills an empty set with members, which may repeat. Takes `O(n log n)` comparisons, but no search.
+    pub(crate) fn fill<'m>(
+        &mut self,
+        members: impl ExactSizeIterator<Item = &'m [u8]>,
+    ) -> Result<()> {
+        let (mut keys, mut members) = (Strings::with_capacity(members.len()), members.peekable());
+        let Some(first) = members.peek() else { return Ok(()) };
+        let reference = Reference::for_insert(self.0, first)?;
+        for member in paced(members) {
+            keys.push_key(&reference, &hash(member), member);
+        }
+        self.0
+            .append_all(MEMBERS, keys.sorted_positions().iter().map(|at| (keys.get(*at), &[][..])))
     }
 
     /// Returns true if the member existed.
@@ -147,9 +180,7 @@ impl Members<'_, '_> {
     ) -> Result<()> {
         let (reference, mut keys) = (Reference::of(self.0)?, Strings::with_capacity(members.len()));
         for member in members {
-            keys.push_with(|out| {
-                reference.encode_to(&hash(member), member, |it| out.extend_from_slice(it));
-            });
+            keys.push_key(&reference, &hash(member), member);
         }
         self.0.get_sorted(MEMBERS, &keys.iter().collect::<Vec<_>>(), |index, value| {
             decode_score(self.1, value).map(|score| found(index, score))

@@ -11,9 +11,10 @@ use std::ops::Range;
 
 use arrayvec::ArrayVec;
 
+use super::btree::node::intact;
 use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
 use super::reference::Reference;
-use super::set::{MEMBERS, Members, decode_score, member_key};
+use super::set::{MEMBERS, Members, Strings, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
 use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Halt, Result};
@@ -122,6 +123,28 @@ impl<'s> SortedSet<'_, 's> {
     /// Sets the score of a member, which must not be NaN. Returns true if the member is new.
     pub(crate) fn insert(&mut self, member: &[u8], score: f64) -> Result<bool> {
         self.change(member, |_| Ok(Some(score))).map(|[old, _]| old.is_none())
+    }
+
+    /// Fills an empty sorted set with distinct members, whose scores must not be NaN. Takes `O(n log n)`
+    /// comparisons, but no search.
+    pub(crate) fn fill(&mut self, members: &[(Vec<u8>, f64)]) -> Result<()> {
+        let Some((first, _)) = members.first() else { return Ok(()) };
+        let reference = Reference::for_insert(self.0, first)?;
+        let (mut keys, mut scores) =
+            (Strings::with_capacity(members.len()), Vec::with_capacity(members.len()));
+        for (member, score) in paced(members) {
+            keys.push_key(&reference, &super::set::hash(member), member);
+            scores.push(encode_score(*score));
+        }
+        let order = keys.sorted_positions();
+        // Only a damaged source can repeat a member.
+        intact((order.len() == members.len()).then_some(()))?;
+        self.0.append_all(MEMBERS, order.iter().map(|at| (keys.get(*at), &scores[*at][..])))?;
+        keys = Strings::with_capacity(members.len());
+        for (member, score) in paced(members) {
+            keys.push_key(&reference, &to_ordered(*score).to_be_bytes(), member);
+        }
+        self.0.append_all(ORDER, keys.sorted_positions().iter().map(|at| (keys.get(*at), &[][..])))
     }
 
     /// Adds members to the member index only. Returns false if one of them exists.

@@ -36,18 +36,18 @@ impl<D: Disk> FileStorage<D> {
         }
         let token = self.token_key.token(mutation.key);
         let log_location = LogLocation::new(job.segment, offset);
+        if kind == Kind::Delta
+            && let failed @ Err(_) = self.compact_attachments(mutation, log_location)
+        {
+            return self.outcome_of(failed);
+        }
         if kind.has_key() && self.purges.is_void(token, mutation.version, log_location) {
             return CopyOutcome::Done;
         }
         let key_id = self.key_id(token, mutation.key);
-        let mut append = Append {
-            kind,
-            origin: None,
-            mutation,
-            token: if kind.has_key() { token } else { Token::MIN },
-            fingerprint: key_id.fingerprint,
-            priority: Priority::Compaction,
-        };
+        let token = if kind.has_key() { token } else { Token::MIN };
+        let (fingerprint, priority) = (key_id.fingerprint, Priority::Compaction);
+        let mut append = Append { kind, origin: None, mutation, token, fingerprint, priority };
         if kind.has_key() && self.dirty.get(token, mutation.key).is_some() {
             let copied = self.compact_dirty(&append, location);
             return self.outcome_of(copied);
@@ -74,15 +74,13 @@ impl<D: Disk> FileStorage<D> {
                 (append.kind, append.mutation) = (Kind::Tombstone, &tombstone);
             }
         }
-        let to = match self.log.append(&append) {
-            Ok(to) => to,
-            Err(error) => return self.outcome_of(Err(error)),
-        };
-        self.compacted_bytes += record.bytes as u64;
-        if let Some(meta) = meta {
-            self.relocate(key_id, meta, append.mutation, to);
-        }
-        CopyOutcome::Done
+        let copied = self.log.append(&append).map(|to| {
+            self.compacted_bytes += record.bytes as u64;
+            if let Some(meta) = meta {
+                self.relocate(key_id, meta, append.mutation, to);
+            }
+        });
+        self.outcome_of(copied)
     }
 
     fn outcome_of(&mut self, appended: Result<(), AppendError>) -> CopyOutcome {

@@ -214,7 +214,8 @@ impl<D: Disk> FileStorage<D> {
         self.log.is_short() && (self.can_free() || self.log.is_freeing())
     }
 
-    /// Performs a bounded amount of compaction work.
+    /// Performs a bounded amount of compaction work. Profiles identify it by its name.
+    #[inline(never)]
     pub(super) fn compact(&mut self) {
         if self.is_compaction_suspended() {
             return;
@@ -274,6 +275,9 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn mark_emptied(&mut self, job: &Job) {
+        if !job.has_skipped && self.log.file(job.file).live_bytes != 0 {
+            self.release_deltas(job.file);
+        }
         let file = self.log.file_mut(job.file);
         file.damage.is_salvaged = file.state == FileState::Damaged;
         if job.has_skipped || file.live_bytes != 0 {

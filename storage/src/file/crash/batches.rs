@@ -6,7 +6,11 @@ use super::*;
 
 impl Simulation {
     pub(super) fn write_batch(&mut self) {
-        let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.random_key()).collect();
+        let mut keys: BTreeSet<_> = (0..self.rng.u32(2..12)).map(|_| self.random_key()).collect();
+        if self.edits_values {
+            // Most writes of a collection change the same few pages.
+            keys.extend((4..self.key_count.min(20)).step_by(5).map(numbered_key));
+        }
         // A large batch takes several commits, and an oversized segment.
         let is_large = self.rng.u32(..self.large_batch_period) == 0;
         let mut written = Vec::new();
@@ -27,6 +31,8 @@ impl Simulation {
             (contract::token_of(key), Mutation::new(key, value, version))
         });
         let mutations: Vec<_> = mutations.collect();
+        let edits: Vec<_> = mutations.iter().map(|(token, it)| self.edits_of(*token, it)).collect();
+        let edits: Vec<_> = edits.iter().map(Option::as_ref).collect();
         self.coverage.writes += 1;
         let mut admitted = self.store.admit(&mutations, self.now);
         while let Err(Error::Busy(_)) = admitted
@@ -37,12 +43,13 @@ impl Simulation {
         }
         match admitted {
             Ok(()) if self.rng.bool() && self.store.begin_batch() => {
-                for part in mutations.chunks(2) {
-                    self.store.apply_all(part, self.now);
+                for (part, edits) in mutations.chunks(2).zip(edits.chunks(2)) {
+                    self.store.apply_edited(part, edits, self.now);
                     self.tick();
                 }
                 self.store.end_batch();
             }
+            Ok(()) if self.edits_values => self.store.apply_edited(&mutations, &edits, self.now),
             Ok(()) => self.store.apply_all(&mutations, self.now),
             Err(error) => return self.on_rejected(error),
         }

@@ -1,5 +1,8 @@
 //! Small changes, which the store logs as deltas.
 
+use gridkv_cluster::Token;
+use gridkv_cluster::model::edits::Edits;
+
 use super::*;
 
 impl Simulation {
@@ -13,6 +16,14 @@ impl Simulation {
         let removed = if self.rng.bool() { len } else { self.rng.usize(..20) };
         value.splice(start..start + removed, (0..len).map(|_| self.rng.u8(..)));
         value
+    }
+
+    /// Describes how a write differs from the stored value, if that is in memory.
+    pub(super) fn edits_of(&self, token: Token, write: &Mutation<'_>) -> Option<Edits> {
+        let old = self.store.peek(token, write.key, self.now).record().ok()??;
+        let mut edits = Edits::default();
+        edits.push_common((old.value, 0), (write.value?, 0));
+        self.edits_values.then_some(edits)
     }
 
     fn random_expiry(&mut self) -> Option<WallTime> {

@@ -141,6 +141,12 @@ struct Simulation {
     coverage: Coverage,
 }
 
+/// Every fifth key is hidden.
+fn numbered_key(number: u32) -> Vec<u8> {
+    let key = format!("key-{number}").into_bytes();
+    if number % 5 == 4 { hidden::key(DatabaseZero::Sharded.slot(&key), &key) } else { key }
+}
+
 impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
@@ -230,9 +236,7 @@ impl Simulation {
     }
 
     fn random_key(&mut self) -> Vec<u8> {
-        let number = self.rng.u32(..self.key_count);
-        let key = format!("key-{number}").into_bytes();
-        if number % 5 == 4 { hidden::key(DatabaseZero::Sharded.slot(&key), &key) } else { key }
+        numbered_key(self.rng.u32(..self.key_count))
     }
 
     fn step(&mut self) {
@@ -255,7 +259,8 @@ impl Simulation {
                 }
                 _ => self.store.request_commit(),
             },
-            22..38 => self.edit(),
+            22..28 => self.write_batch(),
+            28..38 => self.edit(),
             _ => self.patch(),
         }
     }
@@ -437,7 +442,7 @@ impl Simulation {
             Err(error) => panic!("{error}: {:?}", std::error::Error::source(&error)),
         };
         self.store = store;
-        self.coverage.recovered_deltas += self.store.dirty.links().count() as u64;
+        self.coverage.recovered_deltas += self.store.dirty.shares().count() as u64;
         assert!(is_flipped || recovered.damages.is_empty(), "{:?}", recovered.damages);
         // A flipped bit in the last commit is indistinguishable from a torn write.
         let is_truncated = is_flipped && recovered.torn_bytes > 0;
@@ -577,8 +582,8 @@ impl Simulation {
         self.store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| {
             *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
         });
-        for link in self.store.dirty.links() {
-            *live.entry(link.location.file.0).or_default() += u64::from(link.record_bytes);
+        for share in self.store.dirty.shares() {
+            *live.entry(share.file.0).or_default() += share.bytes;
         }
         for (_, meta) in self.store.heads.iter() {
             *live.entry(meta.location.file.0).or_default() += meta.record_bytes();

@@ -1,44 +1,50 @@
 //! The dirty records of a store, and their memory.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::backend::{LogPosition, Record};
-use crate::file::index::{KeyId, Location, RecordMeta};
+use crate::disk::{Disk, FileId};
+use crate::file::index::{KeyId, RecordMeta};
+use crate::file::log::Wal;
 
 /// The memory of a record's entries in the maps, with their unused space.
 const ENTRY_BYTES: usize = size_of::<Dirty>() + 64;
 
-/// A delta in the WAL.
+/// The live bytes that the deltas of a record have in one file.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::file) struct Link {
-    pub(in crate::file) version: Version,
-    pub(in crate::file) location: Location,
-    pub(in crate::file) record_bytes: u32,
+pub(in crate::file) struct Share {
+    pub(in crate::file) file: FileId,
+    pub(in crate::file) bytes: u64,
+}
+
+/// How much clients have appended to the WAL since the store was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::file) struct Progress {
+    pub(super) client_bytes: u64,
+    /// The part of it in deltas.
+    pub(super) delta_bytes: u64,
 }
 
 /// A record whose latest changes the WAL has only as deltas.
 pub(in crate::file) struct Dirty {
     pub(in crate::file) key: SmallVec<[u8; 32]>,
     pub(in crate::file) key_id: KeyId,
-    /// As in the index: the location and size of the image, and the latest version and expiry.
+    /// The location and size of the image, and the latest version and expiry.
     pub(in crate::file) meta: RecordMeta,
+    pub(in crate::file) image_version: Version,
     pub(in crate::file) value: Vec<u8>,
     pub(in crate::file) value_type: ValueType,
-    /// The deltas since the image, oldest first, and their total size.
-    pub(in crate::file) chain: Vec<Link>,
-    pub(in crate::file) chain_bytes: usize,
+    /// The files with its deltas. One may occur more than once.
+    pub(super) shares: SmallVec<[Share; 2]>,
     /// The position of the latest change.
     pub(in crate::file) position: LogPosition,
     pub(in crate::file) accessed_at: WallTime,
-    /// The bytes that clients had appended to the WAL before the first delta.
-    pub(super) since: u64,
-    /// While a change is deferred: the last logged version, and the range of `bases` with its value.
-    pub(super) logged: Option<(Version, Range<usize>)>,
+    /// The end of the WAL before the first delta.
+    pub(super) since: Progress,
 }
 
 impl Dirty {
@@ -53,14 +59,13 @@ impl Dirty {
             key: key.into(),
             key_id,
             meta,
+            image_version: meta.version,
             value: image.value.to_vec(),
             value_type: image.value_type,
-            chain: Vec::new(),
-            chain_bytes: 0,
+            shares: SmallVec::new(),
             position: LogPosition::default(),
             accessed_at: WallTime::EPOCH,
-            since: 0,
-            logged: None,
+            since: Progress::default(),
         })
     }
 
@@ -74,9 +79,30 @@ impl Dirty {
         self.key.len() + self.value.len()
     }
 
-    pub(in crate::file) fn push(&mut self, link: Link) {
-        self.chain_bytes += link.record_bytes as usize;
-        self.chain.push(link);
+    #[inline]
+    pub(in crate::file) fn add_share(&mut self, file: FileId, bytes: u64) {
+        match self.shares.last_mut() {
+            Some(share) if share.file == file => share.bytes += bytes,
+            _ => self.shares.push(Share { file, bytes }),
+        }
+    }
+
+    /// Accounts for a delta of `bytes` bytes, which is about to be appended to `log`.
+    #[inline(always)]
+    pub(super) fn on_logged<D: Disk>(&mut self, log: &mut Wal<D>, bytes: usize, now: WallTime) {
+        let (file, position) = log.next_place();
+        log.file_mut(file).live_bytes += bytes as u64;
+        self.add_share(file, bytes as u64);
+        self.position = position;
+        self.accessed_at = now;
+    }
+
+    /// Takes all fields of a mutation that has a value.
+    #[inline(always)]
+    pub(super) fn set(&mut self, mutation: &Mutation<'_>) {
+        self.begin_change(mutation);
+        self.value.clear();
+        self.value.extend_from_slice(mutation.value.unwrap_or_default());
     }
 
     /// Takes all fields of a mutation except its value, and makes room for that.
@@ -95,8 +121,7 @@ impl Dirty {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let chain_bytes = self.chain.capacity() * size_of::<Link>();
-        (ENTRY_BYTES + self.key.len() + self.value.capacity() + chain_bytes) as u64
+        (ENTRY_BYTES + self.key.len() + self.value.capacity()) as u64
     }
 
     fn growth(&self) -> i64 {
@@ -108,7 +133,7 @@ impl Dirty {
 #[derive(Default)]
 pub(in crate::file) struct DirtySet {
     records: FxHashMap<Token, Box<Dirty>>,
-    by_age: BTreeSet<(u64, Token)>,
+    by_age: BTreeSet<(Progress, Token)>,
     memory_bytes: u64,
     growth: i64,
 }
@@ -137,11 +162,21 @@ impl DirtySet {
         token: Token,
         change: impl FnOnce(&mut Dirty) -> T,
     ) -> T {
-        let record = self.records.get_mut(&token).expect("the record is dirty");
-        let (memory_bytes, growth) = (record.memory_bytes(), record.growth());
+        self.try_update(token, |it| Some(change(it))).expect("the record is dirty")
+    }
+
+    /// Like [`Self::update`]. Returns `None` if the token has no dirty record.
+    #[inline]
+    pub(super) fn try_update<T>(
+        &mut self,
+        token: Token,
+        change: impl FnOnce(&mut Dirty) -> Option<T>,
+    ) -> Option<T> {
+        let record = self.records.get_mut(&token)?;
+        let (capacity, len) = (record.value.capacity(), record.value.len());
         let result = change(record);
-        self.memory_bytes = self.memory_bytes + record.memory_bytes() - memory_bytes;
-        self.growth += record.growth() - growth;
+        self.memory_bytes = self.memory_bytes + record.value.capacity() as u64 - capacity as u64;
+        self.growth += record.value.len() as i64 - len as i64;
         result
     }
 
@@ -168,12 +203,25 @@ impl DirtySet {
 
     /// Returns the record that has been dirty for the longest time, with its `since`.
     #[inline]
-    pub(super) fn oldest(&self) -> Option<(u64, Token)> {
+    pub(super) fn oldest(&self) -> Option<(Progress, Token)> {
         self.by_age.first().copied()
     }
 
-    pub(in crate::file) fn links(&self) -> impl Iterator<Item = &Link> {
-        self.records.values().flat_map(|it| &it.chain)
+    pub(in crate::file) fn iter(&self) -> impl Iterator<Item = (Token, &Dirty)> {
+        self.records.iter().map(|(token, record)| (*token, &**record))
+    }
+
+    pub(in crate::file) fn shares(&self) -> impl Iterator<Item = &Share> {
+        self.records.values().flat_map(|it| &it.shares)
+    }
+
+    /// Removes the shares of a file, and returns their bytes. Visits all records.
+    pub(super) fn remove_shares(&mut self, file: FileId) -> u64 {
+        let bytes = self.shares().filter(|it| it.file == file).map(|it| it.bytes).sum();
+        for record in self.records.values_mut() {
+            record.shares.retain(|it| it.file != file);
+        }
+        bytes
     }
 
     pub(in crate::file) fn len(&self) -> usize {

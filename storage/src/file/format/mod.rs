@@ -74,6 +74,7 @@
 //! Records of slots that moved to other nodes are [purged](super::purge) rather than deleted.
 //! The trailer counts the purge records, because recovery must load them first.
 
+pub(crate) mod attachments;
 pub(crate) mod ledger;
 mod offsets;
 pub(crate) mod toc;
@@ -88,7 +89,7 @@ use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 use crate::lineage::NO_OWNER;
 
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 9;
+pub(crate) const FORMAT: u32 = 10;
 /// The oldest readable format. Later formats only add value types and record kinds, which older
 /// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
@@ -139,7 +140,8 @@ impl LogLocation {
 /// The type of a WAL record. The discriminant is its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A [change](super::dirty) of the value. The other fields are those of the new record.
+    /// A [change](super::dirty) of the value, possibly with [`attachments`]. The other fields are those of
+    /// the new record.
     Delta = 0,
     Value = 1,
     Tombstone = 2,

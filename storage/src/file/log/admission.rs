@@ -25,7 +25,7 @@ impl<D: Disk> Wal<D> {
             return Err(AppendError::Busy);
         }
         if priority.adds_data() {
-            if self.queue_bytes > QUEUE_BYTES_MAX || self.credit_bytes == Some(0) {
+            if self.is_throttled() {
                 return Err(AppendError::Busy);
             }
             if let Some(credit) = &mut self.credit_bytes {
@@ -49,6 +49,12 @@ impl<D: Disk> Wal<D> {
             self.end_redemption(bytes);
         }
         Ok(())
+    }
+
+    /// Returns true while records that add data must wait for the disk or for compaction.
+    #[inline]
+    pub(in crate::file) fn is_throttled(&self) -> bool {
+        self.queue_bytes > QUEUE_BYTES_MAX || self.credit_bytes == Some(0)
     }
 
     /// Returns true while the active segment is kept for an admitted record, whose request waits for

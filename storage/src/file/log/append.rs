@@ -5,7 +5,8 @@ use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 
 use super::{Append, AppendError, COMMIT_BYTES_MAX, Commit, Priority, Wal};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk};
+use crate::backend::LogPosition;
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId};
 use crate::file::format::{
     COMMIT_HEADER_BYTES, LogLocation, RecordHeader, TocEntry, append_record, record_bytes,
     record_bytes_max, size_u32,
@@ -39,20 +40,18 @@ impl<D: Disk> Wal<D> {
             })
     }
 
-    /// Gives admitted records the position of the open commit, if they [fit](Self::fits_commit). The
-    /// caller appends them, and calls [`Wal::end_deferral`], before anything can close that commit.
+    /// Returns the file and the position of the next record, which must have been admitted.
     #[inline]
-    pub(in crate::file) fn defer(&mut self, bytes: usize, count: usize) -> bool {
-        let fits = self.fits_commit(bytes, count);
-        if fits && self.open_commit.is_none() {
-            self.begin_commit();
-        }
-        self.has_deferred |= fits;
-        fits
+    pub(in crate::file) fn next_place(&self) -> (FileId, LogPosition) {
+        let file = self.active.as_ref().expect("the log has an active file").file;
+        let is_new = self.open_commit.is_none() && !self.is_batch_continued();
+        (file, LogPosition(self.position.0 + u64::from(is_new)))
     }
 
-    pub(in crate::file) const fn end_deferral(&mut self) {
-        self.has_deferred = false;
+    /// Returns true if the next commit belongs to the batch of the last one.
+    #[inline]
+    fn is_batch_continued(&self) -> bool {
+        self.queue.back().is_some_and(|last| last.is_continued)
     }
 
     pub(in crate::file) const fn is_in_batch(&self) -> bool {
@@ -73,7 +72,7 @@ impl<D: Disk> Wal<D> {
         self.client_bytes += bytes as u64;
     }
 
-    /// Like [`Wal::append`], for a record that has been admitted or deferred.
+    /// Like [`Wal::append`], for a record that has been admitted.
     pub(in crate::file) fn append_admitted(&mut self, append: &Append<'_>) -> Location {
         let (payload, bytes) = (payload_bytes(append.mutation), append.bytes_max());
         if self.batch.is_appending {
@@ -138,7 +137,7 @@ impl<D: Disk> Wal<D> {
             self.buffer_pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
         bytes.clear();
         bytes.resize(COMMIT_HEADER_BYTES, 0);
-        self.position.0 += u64::from(self.queue.back().is_none_or(|last| !last.is_continued));
+        self.position.0 += u64::from(!self.is_batch_continued());
         self.open_commit = Some(Commit {
             file: active.file,
             segment: active.id,
@@ -167,7 +166,6 @@ impl<D: Disk> Wal<D> {
         let Some(commit) = self.open_commit.take() else { return };
         let active = self.active.as_mut().expect("an open commit is in the active segment");
         assert_eq!((commit.file, commit.offset), (active.file, active.end));
-        assert!(!self.has_deferred, "deferred records belong to the open commit");
         assert!(commit.record_count > 0, "a commit is opened for a record");
         active.end += commit.bytes.len().next_multiple_of(BLOCK_BYTES);
         active.commit_index += 1;

@@ -261,8 +261,6 @@ pub(super) struct Wal<D> {
     pub(super) prior_end: Option<LogLocation>,
     header_floor: HeaderFloor,
     batch: BatchState,
-    /// True while the open commit awaits records whose position has been assigned.
-    has_deferred: bool,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
     totals: FileTotals,
@@ -353,7 +351,6 @@ impl<D: Disk> Wal<D> {
             prior_end: None,
             header_floor: HeaderFloor::default(),
             batch: BatchState::default(),
-            has_deferred: false,
             full_until: None,
             totals: FileTotals::default(),
             cannot_resume: false,

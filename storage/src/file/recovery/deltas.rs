@@ -1,21 +1,27 @@
 //! Rebuilds [dirty](crate::file::dirty) records from their images and deltas.
 //!
-//! The records are read in the order of their locations. If a chain has a gap or a damaged record,
-//! the index points to its last delta, which no read accepts as a value.
+//! The tables of contents list each chain, but not its attached deltas. Those are in any delta record that
+//! is no older than the first delta of a hidden record. All these records are read once, in WAL order.
+//!
+//! If a chain has a gap or a damaged record, the index points to its last listed delta, which no read
+//! accepts as a value. If only attached deltas are missing at its end, the record keeps an older version.
+//! The stamp in the link to such a page then fails to match.
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::model::{delta, mutation};
-use gridkv_cluster::{Mutation, Token};
-use rkyv::util::AlignedVec;
+use gridkv_cluster::model::delta;
+use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, Version, WallTime};
+use rustc_hash::FxHashMap;
 
+use super::entry_meta;
 use super::inventory::{read, read_error};
 use super::read_ahead::{ByteRange, ReadAhead};
 use crate::backend::Record;
-use crate::disk::{BLOCK_BYTES, Disk};
-use crate::file::dirty::{Dirty, Link};
-use crate::file::format::{Kind, read_record, size_u32};
-use crate::file::index::{KeyId, Location, RecordMeta};
+use crate::disk::{BLOCK_BYTES, Disk, FileId};
+use crate::file::dirty::{Dirty, delta_record_bytes};
+use crate::file::format::attachments::{self, Attachments, Change};
+use crate::file::format::{self, Kind, LogLocation, read_record};
+use crate::file::index::{KeyId, RecordMeta};
 use crate::file::{FileStorage, RecoveryError};
 use crate::table::item::VALUE_LEN_MAX;
 
@@ -23,48 +29,230 @@ use crate::table::item::VALUE_LEN_MAX;
 const READ_BYTES_MAX: usize = 1 << 20;
 const GAP_BYTES_MAX: usize = 32 << 10;
 
-/// The intact records that have been read, by location.
-type Archives = BTreeMap<Location, (Kind, AlignedVec)>;
+/// Where to search for attached deltas.
+pub(super) struct Carriers {
+    /// The highest version of a delta record in each file that has one.
+    newest: BTreeMap<FileId, Version>,
+    /// Later attachments are ignored.
+    cut: Timestamp,
+}
+
+impl Carriers {
+    pub(super) const fn up_to(cut: Timestamp) -> Self {
+        Self { newest: BTreeMap::new(), cut }
+    }
+
+    /// Records a delta record in a table of contents.
+    #[inline]
+    pub(super) fn add(&mut self, file: FileId, version: Version) {
+        let newest = self.newest.entry(file).or_default();
+        *newest = version.max(*newest);
+    }
+}
+
+/// The fields of a record after one of its deltas, apart from its value.
+#[derive(Clone, Copy)]
+struct Outcome {
+    version: Version,
+    value_type: ValueType,
+    expires_at: Option<WallTime>,
+}
+
+/// A record that has deltas.
+struct Chain {
+    key_id: KeyId,
+    image: Option<RecordMeta>,
+    /// Its last delta in a table of contents.
+    last: RecordMeta,
+    /// `None` if its image is missing, or a delta is malformed.
+    dirty: Option<Box<Dirty>>,
+    /// The deltas that were found before their bases, because compaction has moved those.
+    postponed: BTreeMap<Version, (Outcome, Vec<u8>)>,
+}
+
+impl Chain {
+    /// Handles a delta that is stored in `file`. It may have been found before.
+    fn add(&mut self, file: FileId, outcome: Outcome, change: Change<'_>) {
+        let Some(dirty) = self.dirty.as_mut().filter(|it| outcome.version > it.image_version)
+        else {
+            return;
+        };
+        dirty.add_share(file, delta_record_bytes(&dirty.key, change.body.len()) as u64);
+        if outcome.version <= dirty.meta.version {
+            return;
+        }
+        if change.follows(dirty.meta.version) {
+            self.apply(outcome, change);
+        } else {
+            self.postponed.insert(outcome.version, (outcome, change.to_delta()));
+        }
+    }
+
+    fn apply(&mut self, outcome: Outcome, change: Change<'_>) {
+        self.dirty = self.dirty.take().and_then(|mut dirty| {
+            change.follows(dirty.meta.version).then_some(())?;
+            delta::apply_body(change.body, &mut dirty.value, VALUE_LEN_MAX)?;
+            dirty.meta.version = outcome.version;
+            dirty.meta.expires_at = outcome.expires_at;
+            dirty.value_type = outcome.value_type;
+            Some(dirty)
+        });
+    }
+
+    /// Returns the record, unless a delta is missing.
+    fn finish(&mut self) -> Option<Box<Dirty>> {
+        for (version, (outcome, delta)) in std::mem::take(&mut self.postponed) {
+            if version > self.dirty.as_ref()?.meta.version {
+                self.apply(outcome, attachments::split(&delta)?.0);
+            }
+        }
+        self.dirty.take().filter(|it| it.meta.version >= self.last.version)
+    }
+}
+
+/// A record to read, and the position of the chain to which it belongs, if there is one.
+type Wanted = (RecordMeta, Option<usize>);
 
 impl<D: Disk> FileStorage<D> {
-    /// Applies deltas, which are in WAL order and newer than the records in the index.
+    /// Applies deltas that are newer than the records in the index, and those that are attached to
+    /// `carriers`. The caller adds their live bytes.
     pub(super) fn recover_deltas(
         &mut self,
         mut deltas: Vec<(KeyId, RecordMeta)>,
+        carriers: &Carriers,
     ) -> Result<(), RecoveryError> {
-        // Of the copies that compaction has made, the last one counts.
-        deltas.reverse();
+        // Of the copies that compaction has made, the last one stands for a damaged chain.
         deltas.sort_by_key(|(key_id, meta)| (*key_id, meta.version));
-        deltas.dedup_by_key(|(key_id, meta)| (*key_id, meta.version));
-        let chains = || deltas.chunk_by(|a, b| a.0 == b.0);
-        let images = chains().filter_map(|it| self.index.find(it[0].0));
-        let archives = self.read_archives(images.chain(deltas.iter().map(|it| it.1)).collect())?;
-        for chain in chains() {
-            let (key_id, last) = chain[chain.len() - 1];
-            let (image, token) = (self.index.find(key_id), self.range.token_at(key_id.position));
-            let dirty =
-                image.and_then(|it| rebuild(key_id, it, chain.iter().map(|it| it.1), &archives));
-            if let Some((token, dirty)) =
-                token.filter(|it: &Token| self.dirty.at(*it).is_none()).zip(dirty)
-            {
-                self.index.put(key_id, &dirty.meta);
+        let (mut chains, mut wanted) = (Vec::new(), Vec::new());
+        for listed in deltas.chunk_by(|a, b| a.0 == b.0) {
+            wanted.extend(listed.iter().map(|(_, meta)| (*meta, Some(chains.len()))));
+            let (key_id, last) = listed[listed.len() - 1];
+            let (image, postponed) = (self.index.find(key_id), BTreeMap::new());
+            chains.push(Chain { key_id, image, last, dirty: None, postponed });
+        }
+        let oldest = deltas.iter().filter(|it| it.1.is_hidden).map(|it| it.1.version).min();
+        drop(deltas);
+        if let Some(oldest) = oldest {
+            self.list_carriers(carriers, oldest, &mut wanted)?;
+        }
+        self.read_images(&mut chains)?;
+        self.read_deltas(&mut chains, wanted, carriers.cut)?;
+        for mut chain in chains {
+            let token = self.range.token_at(chain.key_id.position);
+            let token = token.filter(|it| self.dirty.at(*it).is_none());
+            if let Some((token, dirty)) = token.zip(chain.finish()) {
+                self.index.put(chain.key_id, &dirty.meta);
                 self.dirty.insert(token, dirty);
             } else {
-                self.index.put(key_id, &last);
-                image.iter().for_each(|it| self.mark_dead(it));
-                self.mark_live(&last);
-                self.damaged_locations.insert(last.location);
+                self.index.put(chain.key_id, &chain.last);
+                chain.image.iter().for_each(|it| self.mark_dead(it));
+                self.mark_live(&chain.last);
+                self.damaged_locations.insert(chain.last.location);
             }
         }
         Ok(())
     }
 
-    /// Reads and verifies records, blocking the caller.
-    fn read_archives(&mut self, mut records: Vec<RecordMeta>) -> Result<Archives, RecoveryError> {
-        records.sort_unstable_by_key(|it| it.location);
-        // Each range, with the number of its records.
+    /// Adds the delta records from version `oldest` on.
+    fn list_carriers(
+        &mut self,
+        carriers: &Carriers,
+        oldest: Version,
+        wanted: &mut Vec<Wanted>,
+    ) -> Result<(), RecoveryError> {
+        for (&file, _) in carriers.newest.iter().filter(|(_, newest)| **newest >= oldest) {
+            let entries = self.list_records(file)?;
+            let deltas = entries.iter().filter(|it| it.kind == Kind::Delta && it.version >= oldest);
+            wanted.extend(deltas.map(|entry| (entry_meta(file, entry), None)));
+        }
+        Ok(())
+    }
+
+    fn read_images(&mut self, chains: &mut [Chain]) -> Result<(), RecoveryError> {
+        let images = chains.iter().enumerate().filter_map(|(at, it)| Some((it.image?, Some(at))));
+        self.read_records(images.collect(), |_, (meta, position), record| {
+            let image = Record::from_mutation(&record.mutation);
+            if let Some((position, image)) = position.zip(image)
+                && record.header.kind == Kind::Value
+            {
+                let chain = &mut chains[position];
+                chain.dirty = Some(Dirty::new(chain.key_id, meta, record.mutation.key, image));
+            }
+        })
+    }
+
+    fn read_deltas(
+        &mut self,
+        chains: &mut [Chain],
+        wanted: Vec<Wanted>,
+        cut: Timestamp,
+    ) -> Result<(), RecoveryError> {
+        let hidden = chains.iter().enumerate().filter(|(_, it)| it.last.is_hidden);
+        let by_token: FxHashMap<Token, usize> = hidden
+            .filter_map(|(at, it)| Some((self.range.token_at(it.key_id.position)?, at)))
+            .collect();
+        let has_key =
+            |chain: &Chain, key: &[u8]| chain.dirty.as_ref().is_some_and(|it| *it.key == *key);
+        self.read_records(wanted, |store, (meta, position), record| {
+            let Mutation { key, value, value_type, version, expires_at } = record.mutation;
+            let Some(delta) = value.filter(|_| record.header.kind == Kind::Delta) else { return };
+            let file = meta.location.file;
+            let location = LogLocation::new(store.log.file(file).id, meta.location.offset);
+            let mut attachments = Attachments::of(delta, version);
+            while let Some((key, version, change)) = attachments.next() {
+                let token = store.token_key.token(key);
+                if let Some(chain) = by_token.get(&token).map(|at| &mut chains[*at])
+                    && let Some(&Dirty { value_type, .. }) = chain.dirty.as_deref()
+                    && has_key(chain, key)
+                    && version.timestamp <= cut
+                    && !store.purges.is_void(token, version, location)
+                {
+                    chain.add(file, Outcome { version, value_type, expires_at: None }, change);
+                }
+            }
+            if let Some((position, (change, _))) = position.zip(attachments::split(delta))
+                && has_key(&chains[position], key)
+            {
+                chains[position].add(file, Outcome { version, value_type, expires_at }, change);
+            }
+        })
+    }
+
+    /// Visits the intact ones among records in WAL order, each once. Blocks.
+    fn read_records(
+        &mut self,
+        mut records: Vec<Wanted>,
+        mut visit: impl FnMut(&Self, Wanted, &format::Record<'_>),
+    ) -> Result<(), RecoveryError> {
+        records.sort_unstable_by_key(|(meta, position)| {
+            (self.log.file(meta.location.file).id, meta.location.offset, position.is_none())
+        });
+        records.dedup_by_key(|(meta, _)| meta.location);
+        let ranges = self.group_reads(&records);
+        let mut reads = ReadAhead::new(ranges.iter().map(|it| it.0));
+        let mut records = records.into_iter();
+        for (ByteRange { file, offset, len }, count) in ranges {
+            let (segment, disk) = (self.log.file(file).id, &mut self.log.disk);
+            let blocks = match reads.next(disk).map_err(|it| read_error(disk, file, it))? {
+                Some(blocks) => blocks,
+                None => read(disk, file, offset, len)?,
+            };
+            for wanted @ (meta, _) in records.by_ref().take(count) {
+                let bytes = blocks.get(meta.location.offset as usize - offset as usize..);
+                let record = bytes.and_then(|it| read_record(segment, it));
+                if let Some(record) = record.filter(|it| it.mutation.version == meta.version) {
+                    visit(self, wanted, &record);
+                }
+            }
+            reads.recycle(blocks);
+        }
+        Ok(())
+    }
+
+    /// Returns the ranges that cover sorted records, each with the number of its records.
+    fn group_reads(&self, records: &[Wanted]) -> Vec<(ByteRange, usize)> {
         let mut ranges = Vec::<(ByteRange, usize)>::new();
-        for meta in &records {
+        for (meta, _) in records {
             let (file, at) = (meta.location.file, meta.location.offset as usize);
             let end = (at + meta.record_bytes() as usize).next_multiple_of(BLOCK_BYTES);
             let (start, end) =
@@ -75,7 +263,8 @@ impl<D: Disk> FileStorage<D> {
                         && start <= last.offset as usize + last.len + GAP_BYTES_MAX
                         && last.len < READ_BYTES_MAX =>
                 {
-                    (last.len, *count) = (last.len.max(end - last.offset as usize), *count + 1);
+                    last.len = last.len.max(end - last.offset as usize);
+                    *count += 1;
                 }
                 _ => ranges.push((
                     ByteRange { file, offset: start as u64, len: end.saturating_sub(start) },
@@ -83,55 +272,6 @@ impl<D: Disk> FileStorage<D> {
                 )),
             }
         }
-        let mut reads = ReadAhead::new(ranges.iter().map(|it| it.0));
-        let (mut archives, mut records) = (Archives::new(), records.iter());
-        for (ByteRange { file, offset, len }, count) in ranges {
-            let (segment, disk) = (self.log.file(file).id, &mut self.log.disk);
-            let blocks = match reads.next(disk).map_err(|it| read_error(disk, file, it))? {
-                Some(blocks) => blocks,
-                None => read(disk, file, offset, len)?,
-            };
-            for meta in records.by_ref().take(count) {
-                let bytes = blocks.get(meta.location.offset as usize - offset as usize..);
-                let record = bytes.and_then(|it| read_record(segment, it));
-                if let Some(record) = record.filter(|it| it.mutation.version == meta.version) {
-                    archives.insert(
-                        meta.location,
-                        (record.header.kind, mutation::encode(&record.mutation)),
-                    );
-                }
-            }
-            reads.recycle(blocks);
-        }
-        Ok(archives)
+        ranges
     }
-}
-
-/// Applies deltas to an image. Returns `None` unless all are intact and each follows the previous one.
-fn rebuild(
-    key_id: KeyId,
-    image: RecordMeta,
-    deltas: impl Iterator<Item = RecordMeta>,
-    archives: &Archives,
-) -> Option<Box<Dirty>> {
-    let find = |meta: &RecordMeta, expected: Kind| -> Option<Mutation<'_>> {
-        let (_, archive) = archives.get(&meta.location).filter(|it| it.0 == expected)?;
-        mutation::access(archive).ok()
-    };
-    let base = find(&image, Kind::Value)?;
-    let mut dirty = Dirty::new(key_id, image, base.key, Record::from_mutation(&base)?);
-    for meta @ RecordMeta { version, expires_at, location, .. } in deltas {
-        let change = find(&meta, Kind::Delta).filter(|it| it.key == base.key)?;
-        let bytes =
-            change.value.filter(|it| delta::base_version(it) == Some(dirty.meta.version))?;
-        delta::apply(bytes, &mut dirty.value, VALUE_LEN_MAX)?;
-        (dirty.meta.version, dirty.meta.expires_at, dirty.value_type) =
-            (version, expires_at, change.value_type);
-        dirty.push(Link {
-            version,
-            location,
-            record_bytes: size_u32(meta.record_bytes() as usize),
-        });
-    }
-    Some(dirty)
 }

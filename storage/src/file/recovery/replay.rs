@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::Version;
 
+use super::deltas::Carriers;
 use super::inventory::{Expected, SegmentInfo, read, read_error};
 use super::read_ahead::ReadAhead;
 use super::scan::{Scan, scan};
@@ -53,6 +54,7 @@ pub(super) struct Recovery<'a, D> {
     /// The deltas that no record in the index supersedes, and their number after the last merge.
     deltas: Vec<(KeyId, RecordMeta)>,
     merged_delta_count: usize,
+    carriers: Carriers,
     /// The current pass, from 0. Only the first has effects other than on the index.
     pass: u32,
     pass_count: u32,
@@ -68,6 +70,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             store,
             report,
             cleared: Version::ZERO,
+            carriers: Carriers::up_to(options.cut),
             options,
             prior_ends: Vec::new(),
             durable_ends: BTreeMap::new(),
@@ -155,7 +158,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         self.merge_batch();
         self.drop_cleared_deltas();
-        self.store.recover_deltas(std::mem::take(&mut self.deltas))?;
+        self.store.recover_deltas(std::mem::take(&mut self.deltas), &self.carriers)?;
+        self.store.dirty.clear(self.cleared);
         self.merged_delta_count = 0;
         self.prune_index();
         Ok(())
@@ -344,6 +348,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut count = 0;
         for entry in entries {
             count += 1;
+            if entry.kind == Kind::Delta {
+                self.carriers.add(segment.file, entry.version);
+            }
             match self.replay_entry(segment.file, segment.id, &entry) {
                 Some(delta) if entry.kind == Kind::Delta => self.deltas.push(delta),
                 Some((key_id, meta)) => self.batch.add(key_id, &meta),
@@ -493,12 +500,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         self.merged_delta_count = self.deltas.len();
     }
 
-    /// Drops the chains that a clear has ended. Compaction may have removed parts of them.
+    /// Drops the chains that a clear has ended. Compaction may have removed parts of them. That of a
+    /// hidden record may continue with attached deltas.
     fn drop_cleared_deltas(&mut self) {
         if self.cleared > Version::ZERO {
             let later = self.deltas.iter().filter(|(_, it)| it.version > self.cleared);
             let surviving: BTreeSet<KeyId> = later.map(|it| it.0).collect();
-            self.deltas.retain(|it| surviving.contains(&it.0));
+            self.deltas.retain(|it| surviving.contains(&it.0) || it.1.is_hidden);
         }
     }
 

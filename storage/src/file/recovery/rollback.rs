@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 
 use gridkv_cluster::{Timestamp, Token, Version};
 
+use super::deltas::Carriers;
 use super::entry_meta;
 use super::inventory::read;
 use super::scan::scan;
@@ -29,7 +30,7 @@ struct Undone {
     fingerprint: u32,
     /// The last image or tombstone before them, and the deltas in between.
     base: Option<RecordMeta>,
-    deltas: BTreeMap<Version, RecordMeta>,
+    deltas: Vec<RecordMeta>,
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -38,7 +39,8 @@ impl<D: Disk> FileStorage<D> {
         self.revoke(undone)?;
         // The reads of deltas must be the only operations in flight.
         self.quiesce();
-        let keys = self.find_undone(undone).map_err(io::Error::other)?;
+        let mut carriers = Carriers::up_to(Timestamp(undone.start().0.saturating_sub(1)));
+        let keys = self.find_undone(undone, &mut carriers).map_err(io::Error::other)?;
         let mut all_deltas = Vec::new();
         for Undone { token, fingerprint, base, deltas } in &keys {
             let key_id = KeyId { position: self.range.position(*token), fingerprint: *fingerprint };
@@ -51,14 +53,14 @@ impl<D: Disk> FileStorage<D> {
             if let Some(base) = base {
                 self.index.put(key_id, base);
                 self.mark_live(base);
-                all_deltas.extend(deltas.values().map(|delta| (key_id, *delta)));
+                all_deltas.extend(deltas.iter().map(|delta| (key_id, *delta)));
             }
         }
         // The recovery of deltas leaves the counting of all chains to its caller.
-        for link in self.dirty.links() {
-            self.log.file_mut(link.location.file).live_bytes -= u64::from(link.record_bytes);
+        for share in self.dirty.shares() {
+            self.log.file_mut(share.file).live_bytes -= share.bytes;
         }
-        self.recover_deltas(all_deltas).map_err(io::Error::other)?;
+        self.recover_deltas(all_deltas, &carriers).map_err(io::Error::other)?;
         self.add_live_delta_bytes();
         Ok(())
     }
@@ -67,23 +69,29 @@ impl<D: Disk> FileStorage<D> {
     fn find_undone(
         &mut self,
         undone: &RangeInclusive<Timestamp>,
+        carriers: &mut Carriers,
     ) -> Result<Vec<Undone>, RecoveryError> {
         let (mut keys, mut cleared) = (BTreeMap::new(), Version::ZERO);
+        let mut add_key = |token, fingerprint| {
+            let key = Undone { token, fingerprint, base: None, deltas: Vec::new() };
+            keys.insert((token, fingerprint), key);
+        };
+        // No table of contents lists an attached delta.
+        for (token, dirty) in self.dirty.iter() {
+            if undone.contains(&dirty.meta.version.timestamp) {
+                add_key(token, dirty.key_id.fingerprint);
+            }
+        }
         for file in self.segment_files() {
             for entry @ TocEntry { token, .. } in self.list_records(file)? {
+                if entry.kind == Kind::Delta {
+                    carriers.add(file, entry.version);
+                }
                 if entry.kind.has_key()
                     && self.range.contains(token)
                     && undone.contains(&entry.version.timestamp)
                 {
-                    keys.insert(
-                        (token, entry.fingerprint),
-                        Undone {
-                            token,
-                            fingerprint: entry.fingerprint,
-                            base: None,
-                            deltas: BTreeMap::new(),
-                        },
-                    );
+                    add_key(token, entry.fingerprint);
                 }
             }
         }
@@ -103,28 +111,26 @@ impl<D: Disk> FileStorage<D> {
                     )
                 {
                     if entry.kind == Kind::Delta {
-                        key.deltas.insert(entry.version, entry_meta(file, &entry));
+                        key.deltas.push(entry_meta(file, &entry));
                     } else {
                         key.base = Some(entry_meta(file, &entry));
-                    }
-                    let base = key.base.map(|it| it.version);
-                    while let Some(oldest) =
-                        key.deltas.first_entry().filter(|it| Some(*it.key()) <= base)
-                    {
-                        oldest.remove();
+                        key.deltas.retain(|it| it.version > entry.version);
                     }
                 }
             }
         }
         for Undone { base, deltas, .. } in keys.values_mut() {
-            let last = deltas.last_key_value().map(|it| *it.0);
+            let last = deltas.iter().map(|it| it.version).max();
             base.take_if(|it| it.is_tombstone || last.unwrap_or(it.version) <= cleared);
         }
         Ok(keys.into_values().collect())
     }
 
     /// Returns the table of contents of a segment. Without a usable one, the segment is scanned.
-    fn list_records(&mut self, file: FileId) -> Result<Vec<TocEntry>, RecoveryError> {
+    pub(in crate::file) fn list_records(
+        &mut self,
+        file: FileId,
+    ) -> Result<Vec<TocEntry>, RecoveryError> {
         let FileMeta { id, bytes, data_end, state, .. } = *self.log.file(file);
         let data_end = self.log.written_end(file).min(data_end as usize).max(DATA_START);
         let (disk, bytes) = (&mut self.log.disk, bytes as usize);

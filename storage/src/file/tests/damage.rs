@@ -351,7 +351,7 @@ fn file_of_another_format_is_refused() {
     disk.crash();
     HEADER_OFFSETS.into_iter().for_each(|at| disk.corrupt(file, at + 16, &99_u32.to_le_bytes()));
     let expected =
-        "has format 99, but this version reads formats 3 to 9: use the version that wrote it";
+        "has format 99, but this version reads formats 3 to 10: use the version that wrote it";
     assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 

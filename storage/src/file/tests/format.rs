@@ -163,7 +163,7 @@ fn fixtures_of_all_formats_are_read() {
 fn read_fixture(format: u32) {
     let mut fx = Fixture::open(fixture(format), small_options());
     let delta_count = u64::from(format >= FIRST_FORMAT_WITH_DELTAS);
-    assert_eq!(fx.store.dirty.links().count() as u64, delta_count);
+    assert_eq!(fx.store.dirty.shares().count() as u64, delta_count);
     let (long_value, long_version) =
         if delta_count > 0 { (edited_value(), 12) } else { (vec![0xa5; 3_000], 7) };
     let expected = RecoveryReport {

@@ -140,6 +140,16 @@ impl Records for Filter {
         self.replace(keys, |store| (store.apply_all(mutations, now), true));
     }
 
+    fn apply_edited(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+        now: WallTime,
+    ) {
+        let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
+        self.replace(keys, |store| (store.apply_edited(mutations, edits, now), true));
+    }
+
     /// Other threads read nothing while there is a filter.
     fn cache_absence(&mut self, _token: Token, _key: &[u8]) {}
 

@@ -6,6 +6,7 @@
 use super::sets::Scores;
 use super::*;
 use crate::root::Kind;
+use crate::types::btree::node::key_prefix;
 use crate::types::btree::open::collection_kind;
 use crate::types::{Members, Set, SortedSet, Strings};
 
@@ -154,31 +155,39 @@ impl<'a> Operation<'a> {
         Ok(result)
     }
 
+    /// Returns the members of all inputs, which may repeat.
+    fn load_all(&mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
+        // Growing would copy the whole vector in one step.
+        let len: u64 = self.inputs.iter().map(|input| input.len).sum();
+        scope.view.quota().charge_count(len)?;
+        let mut members = Vec::with_capacity(len as usize);
+        (0..self.inputs.len()).try_for_each(|it| self.load(scope, it, &mut members))?;
+        Ok(members)
+    }
+
     fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
-        let mut quota = scope.view.quota();
         if self.operator != DIFFERENCE {
             self.inputs.sort_by_key(|input| input.len);
         }
-        let mut result = Vec::new();
-        if self.operator == UNION {
-            // Growing would copy the whole vector in one step.
-            let len: u64 = self.inputs.iter().map(|input| input.len).sum();
-            quota.charge_count(len)?;
-            result.reserve(len as usize);
-            (0..self.inputs.len()).try_for_each(|it| self.load(scope, it, &mut result))?;
-            sort_by(&mut result, |a, b| a.0.cmp(&b.0));
-            result.dedup_by(|next, kept| {
-                checkpoint();
-                let is_same = next.0 == kept.0;
-                if is_same {
-                    kept.1 = (self.aggregate)(kept.1, next.1);
-                }
-                is_same
-            });
-        } else {
+        if self.operator != UNION {
+            let (mut result, mut quota) = (Vec::new(), scope.view.quota());
             let mut collect = collector(&mut result, &mut quota);
             self.filter(scope, |member, score| collect(member, score).map(|()| true))?;
+            drop(collect);
+            return Ok(result);
         }
+        let mut result = self.load_all(scope)?;
+        sort_by(&mut result, |a, b| {
+            (key_prefix(&a.0).cmp(&key_prefix(&b.0))).then_with(|| a.0.cmp(&b.0))
+        });
+        result.dedup_by(|next, kept| {
+            checkpoint();
+            let is_same = next.0 == kept.0;
+            if is_same {
+                kept.1 = (self.aggregate)(kept.1, next.1);
+            }
+            is_same
+        });
         Ok(result)
     }
 
@@ -212,12 +221,15 @@ pub(crate) fn store_sets<const OPERATOR: u8>(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let result = Operation::new(scope, OPERATOR, &args[2..], Kind::Set)?.run(scope)?;
+    let mut operation = Operation::new(scope, OPERATOR, &args[2..], Kind::Set)?;
+    let members =
+        if OPERATOR == UNION { operation.load_all(scope)? } else { operation.run(scope)? };
     let (view, key) = locate(scope, args[1]);
-    reply.count(result.len() as u64);
-    Set::replace(view, key, |set| {
-        result.into_iter().try_for_each(|it| set.insert(&it.0).map(drop))
+    let count = Set::replace(view, key, |set| {
+        set.fill(members.iter().map(|it| &it.0[..])).map(|()| set.members().len())
     })?;
+    paced(members).for_each(drop);
+    reply.count(count);
     Ok(())
 }
 
@@ -252,7 +264,7 @@ pub(crate) fn store_sorted_sets<const OPERATOR: u8>(
     while let Some(option) = options.keyword() {
         operation.parse_option(&option, &mut options)?;
     }
-    let result = operation.sorted(scope)?;
+    let result = operation.run(scope)?;
     store_scored(scope, args[1], result, reply)
 }
 
@@ -265,9 +277,8 @@ pub(super) fn store_scored(
 ) -> Result {
     let (view, key) = locate(scope, key);
     reply.count(members.len() as u64);
-    SortedSet::replace(view, key, |set| {
-        members.into_iter().try_for_each(|it| set.insert(&it.0, it.1).map(drop))
-    })?;
+    SortedSet::replace(view, key, |set| set.fill(&members))?;
+    paced(members).for_each(drop);
     Ok(())
 }
 

@@ -483,7 +483,7 @@ impl View {
         let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now());
         let mutation =
             if is_expired { Mutation::new(mutation.key, None, Version::ZERO) } else { mutation };
-        self.stage(token, &Mutation { version: self.batch.version, ..mutation })?;
+        self.stage(token, &Mutation { version: self.batch.version, ..mutation }, None)?;
         self.batch.has_written = true;
         Ok(self.batch.last_read.1 == Some(token))
     }

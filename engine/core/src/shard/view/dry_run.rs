@@ -214,7 +214,7 @@ impl View {
             _ => self.contains(key)?,
         };
         let version = self.next_version();
-        self.stage(token, &Mutation { version, ..mutation })?;
+        self.stage(token, &Mutation { version, ..mutation }, None)?;
         Ok(replaced)
     }
 }

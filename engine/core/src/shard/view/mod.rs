@@ -9,11 +9,11 @@
 
 pub(crate) mod batch;
 pub(crate) mod dry_run;
-pub(crate) mod kept_pages;
 mod once;
 mod options;
 pub(crate) mod pages;
 mod records;
+mod spare_buffers;
 pub(crate) mod stepped_batch;
 pub(crate) mod suspension;
 pub(crate) mod task_reads;
@@ -28,7 +28,6 @@ use gridkv_storage::{Durability, Stats, Storage};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
-use self::kept_pages::KeptPages;
 pub use self::once::RequestId;
 pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
 use self::suspension::{Copies, STEP_WORK, TimeSlice};
@@ -121,7 +120,6 @@ pub struct View {
     /// Empty, with the memory of an earlier transaction.
     spare_writes: WriteSet,
     scratch: Vec<u8>,
-    pub(crate) kept_pages: KeptPages,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     pub(crate) aligned: AlignedVec,
 }
@@ -172,7 +170,6 @@ impl View {
             rng: fastrand::Rng::with_seed(0),
             spare_writes: WriteSet::default(),
             scratch: Vec::new(),
-            kept_pages: KeptPages::default(),
             aligned: AlignedVec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! Writes the hidden records of collections.
 
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Mutation, Token, ValueType, Version};
 use smallvec::SmallVec;
 
@@ -10,6 +11,29 @@ use crate::error::{Result, try_map_all};
 use crate::root::{Id, PageKey};
 use crate::shard::{Key, Shard};
 
+/// The new value of a hidden record, or its deletion.
+#[derive(Clone, Copy)]
+pub(crate) struct PageWrite<'a> {
+    pub(crate) key: PageKey,
+    pub(crate) value: Option<&'a [u8]>,
+    /// How the value differs from the one that the command has read, if that is known.
+    pub(crate) edits: Option<&'a Edits>,
+}
+
+impl<'a> PageWrite<'a> {
+    pub(crate) const fn whole(key: PageKey, value: Option<&'a [u8]>) -> Self {
+        Self { key, value, edits: None }
+    }
+}
+
+/// Like [`PageWrite`], for the root of a collection.
+#[derive(Clone, Copy)]
+pub(crate) struct RootWrite<'a> {
+    pub(crate) token: Token,
+    pub(crate) mutation: Mutation<'a>,
+    pub(crate) edits: Option<&'a Edits>,
+}
+
 impl View {
     /// Like [`Self::key`], without parsing the hash tag.
     #[inline]
@@ -17,18 +41,40 @@ impl View {
         Key { bytes: key, token: self.token_key.token_in_slot(Id::slot_of(key), key) }
     }
 
+    /// Returns the value of a page. The caller has read its root, which is at least as new, so the reply
+    /// need not be held for the page.
+    #[inline]
+    pub(crate) fn peek_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
+        let key = self.page_key(key);
+        if self.is_in_overlay(key) {
+            return Ok(self.peek(key)?.map(|record| record.value));
+        }
+        self.store().peek_page(key)
+    }
+
+    /// Returns true if the writes of the running command reach a write-ahead log with their edits.
+    #[inline]
+    pub(crate) fn logs_edits(&self) -> bool {
+        self.shard().is_some_and(Shard::has_log) && !self.is_in_batch() && !self.is_dry_run()
+    }
+
     /// Writes or deletes hidden records and a root, either all or none.
     pub(crate) fn write_pages(
         &mut self,
-        pages: &[(PageKey, Option<&[u8]>)],
-        root: Option<(Token, Mutation<'_>)>,
+        pages: &[PageWrite<'_>],
+        root: Option<RootWrite<'_>>,
     ) -> Result<()> {
-        if let Some((token, root)) = &root {
-            self.report_if_new(*token, root)?;
+        let (mut writes, mut edits) = (SmallVec::<[_; 12]>::new(), SmallVec::<[_; 12]>::new());
+        for page in pages {
+            writes.push((self.page_key(&page.key).token, mutation(&page.key, page.value)));
+            edits.push(page.edits);
         }
-        let pages =
-            pages.iter().map(|(key, value)| (self.page_key(key).token, mutation(key, *value)));
-        let mut writes: SmallVec<[_; 16]> = pages.chain(root).collect();
+        if let Some(root) = root {
+            self.report_if_new(root.token, &root.mutation)?;
+            writes.push((root.token, root.mutation));
+            edits.push(root.edits);
+        }
+        let (writes, edits) = (&mut writes[..], &edits[..]);
         for len in writes.iter().filter_map(|(_, write)| write.value).map(<[u8]>::len) {
             self.budget.add(len);
             self.on_long_value(len);
@@ -37,21 +83,27 @@ impl View {
             self.load_for_batch(writes.iter().map(|(_, write)| (write.key, Usage::Version)))?;
             return writes.iter().try_for_each(|it| self.write_in_batch(it.0, it.1).map(drop));
         }
-        if self.shard().is_some_and(Shard::has_log) {
-            // Some stores must read from disk to know whether a key exists.
-            try_map_all(&writes, |it| {
-                self.contains(Key { bytes: it.1.key, token: it.0 }).map(drop)
-            })?;
+        if self.shard().is_some_and(Shard::has_log) && edits.iter().any(Option::is_none) {
+            // Some stores must read from disk to know whether a key exists. An edited one was read.
+            try_map_all(
+                writes.iter().zip(edits).filter(|it| it.1.is_none()),
+                |((token, write), _)| {
+                    self.contains(Key { bytes: write.key, token: *token }).map(drop)
+                },
+            )?;
         }
-        writes.iter_mut().for_each(|(_, write)| write.version = self.next_version());
+        for (_, write) in writes.iter_mut() {
+            write.version = self.next_version();
+        }
         if self.overlay.is_some() {
             // A write that is rejected here fails the whole transaction.
-            return writes.iter().try_for_each(|(token, write)| {
+            return writes.iter().zip(edits).try_for_each(|((token, write), edits)| {
                 checkpoint_for(write.value.unwrap_or_default());
-                self.stage(*token, write)
+                self.stage(*token, write, *edits)
             });
         }
-        self.source.store().commit(&writes, self.role)
+        let store = self.source.store();
+        store.admit(writes, self.role).map(|()| store.apply_edited(writes, edits))
     }
 }
 

@@ -13,12 +13,14 @@
 
 use std::collections::BTreeSet;
 
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
+use super::spare_buffers::SpareBuffers;
 use super::{Overlay, View};
 use crate::account::Quota;
 use crate::account::working_memory::{self, MemoryUse};
@@ -32,9 +34,6 @@ pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
 
 /// A write set with up to this many keys is searched without an index.
 const UNINDEXED_COUNT_MAX: usize = 8;
-/// Limits on the number of buffers that a write set keeps for reuse, and on the capacity of each.
-const SPARE_COUNT_MAX: usize = 512;
-const SPARE_BYTES_MAX: usize = 2 << 10;
 /// A shard reuses a write set that has room for at most this many keys.
 const RECYCLED_COUNT_MAX: usize = 64;
 
@@ -86,6 +85,8 @@ struct Entry {
     token: Token,
     /// `None` for an absent or deleted key.
     value: Option<Vec<u8>>,
+    /// How the value differs from the stored one, if that is known.
+    edits: Option<Edits>,
     value_type: ValueType,
     version: Version,
     expires_at: Option<WallTime>,
@@ -96,6 +97,12 @@ struct Entry {
 }
 
 impl Entry {
+    /// Drops an entry, and returns the length of its value.
+    #[inline]
+    fn recycle(entry: Option<Self>, spare: &mut SpareBuffers) -> usize {
+        entry.map_or(0, |it| spare.recycle(it.value, it.edits))
+    }
+
     fn bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Vec::len)
     }
@@ -112,28 +119,6 @@ enum Undo {
     Entry(Option<Entry>),
     /// The earlier state of a value that was changed in place, and the offsets of the earlier bytes.
     Edit { len: usize, version: Version, role: Role, bytes: Vec<(usize, SmallVec<[u8; 16]>)> },
-}
-
-#[derive(Debug, Default)]
-struct SpareBuffers(Vec<Vec<u8>>);
-
-impl SpareBuffers {
-    fn copy(&mut self, value: &[u8]) -> Vec<u8> {
-        let mut buffer = self.0.pop().unwrap_or_default();
-        value.clone_into(&mut buffer);
-        buffer
-    }
-
-    /// Drops an entry, and returns the length of its value.
-    #[inline]
-    fn recycle(&mut self, entry: Option<Entry>) -> usize {
-        let Some(buffer) = entry.and_then(|it| it.value) else { return 0 };
-        let len = buffer.len();
-        if buffer.capacity() <= SPARE_BYTES_MAX && self.0.len() < SPARE_COUNT_MAX {
-            self.0.push(buffer);
-        }
-        len
-    }
 }
 
 /// Moves the slot, which many keys share, away from the high and low bits that the index uses.
@@ -221,7 +206,7 @@ impl WriteSet {
         if self.savepoints.is_empty() {
             while let Some((_, undo)) = self.undo_log.pop() {
                 self.bytes -= match undo {
-                    Undo::Entry(replaced) => self.spare.recycle(replaced),
+                    Undo::Entry(replaced) => Entry::recycle(replaced, &mut self.spare),
                     Undo::Edit { bytes, .. } => bytes.iter().map(|it| it.1.len()).sum(),
                 };
             }
@@ -249,7 +234,7 @@ impl WriteSet {
                 }
                 _ => self.pop(),
             };
-            self.bytes -= self.spare.recycle(dropped);
+            self.bytes -= Entry::recycle(dropped, &mut self.spare);
         }
         self.release_savepoint();
     }
@@ -266,7 +251,7 @@ impl WriteSet {
     /// Rolls back to the empty write set. No savepoint may be active.
     pub(crate) fn clear(&mut self) {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
-        self.entries.drain(..).for_each(|entry| _ = self.spare.recycle(Some(entry)));
+        self.entries.drain(..).for_each(|entry| _ = Entry::recycle(Some(entry), &mut self.spare));
         self.index.clear();
         if !self.ordered.is_empty() {
             self.ordered.clear();
@@ -292,7 +277,8 @@ impl WriteSet {
 
     /// Adds a write that no command has requested, regardless of the memory bound.
     pub(crate) fn put(&mut self, token: Token, mutation: &Mutation<'_>) {
-        self.write(token, mutation, Role::Consumer, |_| Ok(())).expect("only the check can fail");
+        self.write(token, (mutation, None), Role::Consumer, |_| Ok(()))
+            .expect("only the check can fail");
     }
 
     /// A rollback needs only the first version of a key after a savepoint.
@@ -338,11 +324,12 @@ impl WriteSet {
         true
     }
 
-    /// Adds a write, unless `check` rejects the resulting size in bytes.
+    /// Adds a write, unless `check` rejects the resulting size in bytes. Its edits are relative to the
+    /// value that this set or else the store has.
     fn write(
         &mut self,
         token: Token,
-        mutation: &Mutation<'_>,
+        (mutation, edits): (&Mutation<'_>, Option<&Edits>),
         role: Role,
         check: impl FnOnce(usize) -> Result<()>,
     ) -> Result<()> {
@@ -360,7 +347,16 @@ impl WriteSet {
         }
         working_memory::charge(MemoryUse::Writes, bytes + size_of_val(&self.entries[..]));
         self.bytes = bytes;
+        let edits = edits.and_then(|edits| match existing {
+            None => Some(self.spare.copy_edits(edits)),
+            Some(existing) => {
+                let mut all = self.spare.copy_edits(existing.edits.as_ref()?);
+                all.compose(edits);
+                Some(all)
+            }
+        });
         let write = Entry {
+            edits,
             token,
             key: SmallVec::from_slice(key),
             value: value.map(|value| self.spare.copy(value)),
@@ -374,7 +370,7 @@ impl WriteSet {
         if must_save {
             self.undo_log.push((position.unwrap_or(self.entries.len() - 1), Undo::Entry(previous)));
         } else {
-            self.spare.recycle(previous);
+            Entry::recycle(previous, &mut self.spare);
         }
         Ok(())
     }
@@ -387,6 +383,17 @@ impl WriteSet {
         }
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
+    }
+
+    /// Returns the edits of [`Self::mutations`], or nothing if there are none. Versions must be distinct.
+    fn edits(&self) -> SmallVec<[Option<&Edits>; 16]> {
+        if self.entries.iter().all(|it| it.edits.is_none()) {
+            return SmallVec::new();
+        }
+        let mut edits: SmallVec<[_; 16]> =
+            self.entries.iter().map(|it| (it.version, it.edits.as_ref())).collect();
+        edits.sort_unstable_by_key(|(version, _)| *version);
+        edits.iter().map(|(_, edits)| *edits).collect()
     }
 }
 
@@ -445,21 +452,26 @@ impl View {
         if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }.into()) }
     }
 
-    /// Adds a write to the open write set.
-    pub(crate) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+    /// Adds a write to the open write set. Its `edits` are relative to the value that the view has.
+    pub(crate) fn stage(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        edits: Option<&Edits>,
+    ) -> Result<()> {
         if let Some(root) = self.without_content_version(token, mutation) {
-            return self.stage(token, &Mutation { value: Some(&root), ..*mutation });
+            return self.stage(token, &Mutation { value: Some(&root), ..*mutation }, None);
         }
         self.changed_keys.on_write(mutation);
         if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
             && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES
         {
-            return writes.write(token, mutation, self.role, |_| Ok(()));
+            return writes.write(token, (mutation, edits), self.role, |_| Ok(()));
         }
         let mut writes = self.suspend_write_set();
 
         let check = |bytes| self.check_transaction_bytes(bytes);
-        let staged = writes.write(token, mutation, self.role, check);
+        let staged = writes.write(token, (mutation, edits), self.role, check);
         self.resume_write_set(writes);
         staged
     }
@@ -582,7 +594,7 @@ impl View {
             let mutations = writes.mutations();
             self.store()
                 .admit(&mutations, writes.role())
-                .map(|()| self.store().apply_all(&mutations))?;
+                .map(|()| self.store().apply_edited(&mutations, &writes.edits()))?;
         }
         self.recycle_write_set(writes);
         Ok(())
@@ -591,7 +603,7 @@ impl View {
     /// Applies the writes of the transaction, which were just admitted.
     fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
-        self.store().apply_all(&writes.mutations());
+        self.store().apply_edited(&writes.mutations(), &writes.edits());
         self.recycle_write_set(writes);
     }
 

@@ -39,7 +39,7 @@ impl Collection<'_> {
         new.reset(node.level());
         new.splice(0..0, node.cells(index..index + cell_count)?)?;
         self.push_detached(top)?;
-        self.pager[NEW].0.clear();
+        self.pager[NEW].clear();
         self.edit_cells(cell_count, entry_count).map(|()| Some(entry_count))
     }
 

@@ -20,7 +20,7 @@
 //!   and the sweep later finds the pages through the owner.
 
 pub(crate) mod detached;
-pub(super) mod node;
+pub(crate) mod node;
 pub mod open;
 pub(crate) mod orphans;
 pub(crate) mod pager;
@@ -34,7 +34,7 @@ use std::ops::Range;
 
 use gridkv_cluster::WallTime;
 
-use self::node::{Cell, intact};
+use self::node::{Cell, LeafBuilder, intact};
 use self::pager::{HEAD, NEW, PageSource, Pager, TAIL};
 use self::tree::{INLINE_KEY_BYTES, INLINE_VALUE_BYTES};
 pub use self::verify::is_intact;
@@ -49,6 +49,8 @@ pub const TREE_COUNT: usize = 3;
 
 /// A larger head or tail is moved into the tree. An empty one is refilled to two thirds of this.
 const END_BYTES: usize = 768;
+/// The size of the cells that are appended together. Each split then leaves a leaf three quarters full.
+const APPENDED_BYTES: usize = tree::NODE_BYTES / 4 * 3;
 /// A collection with more pages than this is emptied by leaving them to the sweep. A removal that
 /// detaches pages frees this many itself, which outweighs the nodes that it adds.
 const EAGER_PAGE_COUNT_MAX: u32 = 16;
@@ -156,12 +158,28 @@ impl Collection<'_> {
         change: impl FnOnce(Option<&[u8]>) -> Result<Option<V>, E>,
     ) -> Result<(), E> {
         let old = self.get(tree, key)?;
-        match (old.is_some(), change(old)?) {
-            (_, None) => {}
-            (true, Some(value)) => self.replace_value(value.as_ref())?,
-            (false, Some(value)) => self.insert_entry(tree, key, value.as_ref())?,
+        if let (exists, Some(value)) = (old.is_some(), change(old)?) {
+            self.set_found(tree, key, exists, Some(value.as_ref()))?;
         }
         Ok(())
+    }
+
+    /// Sets or removes the entry for which [`Collection::get`] has just searched, and which `exists` if it
+    /// has found one. Not for the first tree of a list or stream.
+    #[inline]
+    pub(crate) fn set_found(
+        &mut self,
+        tree: usize,
+        key: &[u8],
+        exists: bool,
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        match (exists, value) {
+            (true, Some(value)) => self.replace_value(value),
+            (true, None) => self.remove_entries(1).map(drop),
+            (false, Some(value)) => self.insert_entry(tree, key, value),
+            (false, None) => Ok(()),
+        }
     }
 
     /// Adds an entry whose key is greater than all others.
@@ -171,6 +189,38 @@ impl Collection<'_> {
         }
         self.descend_to_rank(TAIL, self.size(TAIL))?;
         self.insert_entry(tree, key, value)
+    }
+
+    /// Adds entries whose keys ascend, and are greater than all others. It searches once for many entries.
+    /// Not for the first tree of a list or stream.
+    pub(crate) fn append_all<'e>(
+        &mut self,
+        tree: usize,
+        entries: impl ExactSizeIterator<Item = (&'e [u8], &'e [u8])>,
+    ) -> Result<()> {
+        if self.len(tree) + entries.len() as u64 > u32::MAX.into() {
+            return Err(Error::Overflow.into());
+        }
+        let mut leaf = LeafBuilder::default();
+        for (key, value) in entries {
+            let bytes = key.len().min(INLINE_KEY_BYTES) + value.len().min(INLINE_VALUE_BYTES);
+            if leaf.len() + bytes > APPENDED_BYTES {
+                self.append_leaf(tree, &mut leaf)?;
+            }
+            let key = self.store(key, INLINE_KEY_BYTES)?;
+            leaf.push(Cell { key, value: self.store(value, INLINE_VALUE_BYTES)? });
+        }
+        self.append_leaf(tree, &mut leaf)
+    }
+
+    fn append_leaf(&mut self, tree: usize, leaf: &mut LeafBuilder) -> Result<()> {
+        if leaf.len() == 0 {
+            return Ok(());
+        }
+        self.source.charge(pager::PAGE_WORK / 2)?;
+        self.descend_to_rank(tree, self.size(tree))?;
+        leaf.finish(&mut self.pager[NEW]);
+        self.edit(0)
     }
 
     /// Removes `key`. Returns true if it existed.
@@ -405,7 +455,7 @@ impl Collection<'_> {
         let rest = intact(self.pager[frame].count().checked_sub(index).filter(|it| *it > 0))?;
         let count = rest.min(count_max.try_into().unwrap_or(usize::MAX));
         self.free_cells(frame, index..index + count)?;
-        self.pager[NEW].0.clear();
+        self.pager[NEW].clear();
         self.edit(count).map(|()| count as u64)
     }
 
@@ -414,13 +464,13 @@ impl Collection<'_> {
     #[inline]
     fn spill(&mut self) -> Result<()> {
         let end = self.pager.path[0].0;
-        if end < HEAD || self.pager[end].0.len() <= END_BYTES || self.pager[end].count() < 2 {
+        if end < HEAD || self.pager[end].len() <= END_BYTES || self.pager[end].count() < 2 {
             return Ok(());
         }
         let count = self.pager[end].count();
         let (cells, rank) = if end == HEAD { (1..count, 0) } else { (0..count - 1, self.size(0)) };
         self.descend_to_rank(0, rank)?;
-        self.pager[NEW].0.clear();
+        self.pager[NEW].clear();
         self.move_cells(end, cells, NEW)?;
         self.pager.sizes[end] = 1;
         self.edit(0)
@@ -431,7 +481,7 @@ impl Collection<'_> {
         self.descend_to_rank(0, if end == HEAD { 0 } else { self.size(0) })?;
         let (frame, bytes) = (self.position().0, END_BYTES / 3 * 2);
         let [leaf, node] = self.pager.pair([frame, end])?;
-        let cells = match leaf.0.len().checked_sub(bytes) {
+        let cells = match leaf.len().checked_sub(bytes) {
             Some(rest) if end == TAIL => leaf.count_within(rest) + 1..leaf.count(),
             _ => 0..leaf.count_within(bytes),
         };
@@ -442,7 +492,7 @@ impl Collection<'_> {
         self.pager.sizes[end] = intact(cells.len().try_into().ok())?;
         self.pager.path.pop();
         self.pager.path.push((frame, cells.start));
-        self.pager[NEW].0.clear();
+        self.pager[NEW].clear();
         self.edit(cells.len())
     }
 }

@@ -13,8 +13,9 @@
 //!
 //! Only the header is validated in advance. Every access checks its own offsets.
 
-use std::hint::select_unpredictable;
 use std::ops::Range;
+
+use gridkv_cluster::model::edits::{Edits, Run};
 
 use crate::error::{Error, Result};
 use crate::root::Link;
@@ -29,6 +30,16 @@ const LONG_KEY: u8 = 127;
 const LONG_VALUE: u8 = 128;
 pub(super) const PREFIX_BYTES: usize = 48;
 
+/// For each length of a short key, the bits of a word that belong to its [`key_prefix`].
+const PREFIX_MASKS: [u64; MEDIUM_KEY as usize] = {
+    let (mut masks, mut len) = ([u64::MAX; _], 0);
+    while len < 8 {
+        masks[len] = !(u64::MAX >> (8 * len));
+        len += 1;
+    }
+    masks
+};
+
 /// Converts the result of a bounds check.
 #[inline(always)]
 pub(crate) fn intact<T>(checked: Option<T>) -> Result<T> {
@@ -38,9 +49,16 @@ pub(crate) fn intact<T>(checked: Option<T>) -> Result<T> {
 
 /// Returns the first eight bytes of a key, padded with zeros. Different prefixes order like their keys.
 #[inline]
-pub(super) fn key_prefix(key: &[u8]) -> u64 {
-    let pad = || std::array::from_fn(|index| key.get(index).copied().unwrap_or(0));
-    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(pad))
+pub(crate) fn key_prefix(key: &[u8]) -> u64 {
+    match (key.first_chunk::<8>(), key.first_chunk::<4>(), key.last_chunk::<4>()) {
+        (Some(word), ..) => u64::from_be_bytes(*word),
+        // The two halves overlap.
+        (None, Some(first), Some(last)) => {
+            u64::from(u32::from_be_bytes(*first)) << 32
+                | u64::from(u32::from_be_bytes(*last)) << (64 - 8 * key.len())
+        }
+        _ => key.iter().zip([56, 48, 40]).map(|(byte, shift)| u64::from(*byte) << shift).sum(),
+    }
 }
 
 /// A key or a value. With a link, a cell has only a prefix of a key, and nothing of a value.
@@ -78,12 +96,20 @@ impl<'a> Cell<'a> {
 
     /// Makes `out` a node with only this cell.
     #[inline]
-    pub(super) fn encode(self, Node(out): &mut Node) {
+    pub(super) fn encode(self, node: &mut Node) {
+        let out = node.rewrite();
+        out.extend_from_slice(&[0, 1, 0, 0, 0]);
+        self.append_to(out);
+        let end = short(out.len() - HEADER_BYTES - 2);
+        out[HEADER_BYTES..][..2].copy_from_slice(&end);
+    }
+
+    #[inline(always)]
+    fn append_to(self, out: &mut Vec<u8>) {
         let Self { key, value } = self;
         let short_len = u8::try_from(key.bytes.len()).unwrap_or(u8::MAX).min(MEDIUM_KEY);
         let tag = if key.overflow.is_some() { LONG_KEY } else { short_len };
-        out.clear();
-        out.extend_from_slice(&[0, 1, 0, 0, 0, value.overflow.map_or(tag, |_| tag | LONG_VALUE)]);
+        out.push(value.overflow.map_or(tag, |_| tag | LONG_VALUE));
         if tag == MEDIUM_KEY {
             out.extend_from_slice(&short(key.bytes.len()));
         }
@@ -95,8 +121,35 @@ impl<'a> Cell<'a> {
             Some(link) => out.extend_from_slice(&link.encode()),
             None => out.extend_from_slice(value.bytes),
         }
-        let end = short(out.len() - HEADER_BYTES - 2);
-        out[HEADER_BYTES..][..2].copy_from_slice(&end);
+    }
+}
+
+/// Collects the cells of a leaf.
+#[derive(Default)]
+pub(super) struct LeafBuilder {
+    ends: Vec<[u8; 2]>,
+    cells: Vec<u8>,
+}
+
+impl LeafBuilder {
+    #[inline]
+    pub(super) fn push(&mut self, cell: Cell<'_>) {
+        cell.append_to(&mut self.cells);
+        self.ends.push(short(self.cells.len()));
+    }
+
+    /// Returns the size of the cells and their offsets, in bytes.
+    pub(super) const fn len(&self) -> usize {
+        2 * self.ends.len() + self.cells.len()
+    }
+
+    /// Moves the cells into `node`, replacing its contents.
+    pub(super) fn finish(&mut self, node: &mut Node) {
+        let ([low, high], out) = (short(self.ends.len()), node.rewrite());
+        out.extend_from_slice(&[0, low, high]);
+        out.extend_from_slice(self.ends.as_flattened());
+        out.append(&mut self.cells);
+        self.ends.clear();
     }
 }
 
@@ -117,18 +170,73 @@ pub(super) struct Cells<'a> {
 
 /// The contents of a page. No bytes are an empty leaf.
 #[derive(Default)]
-pub(crate) struct Node(pub(super) Vec<u8>);
+pub(crate) struct Node {
+    bytes: Vec<u8>,
+    /// What remains of the stored record. Every change of the bytes must update it.
+    edits: Edits,
+}
 
 impl Node {
     #[inline]
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the size in bytes.
+    #[inline]
+    pub(super) const fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    #[inline]
+    pub(super) const fn edits(&self) -> &Edits {
+        &self.edits
+    }
+
+    /// Fills an empty node with stored bytes. Given their offset in their record, it tracks its edits.
+    #[inline]
+    pub(super) fn load(&mut self, bytes: &[u8], offset: Option<usize>) {
+        self.bytes.extend_from_slice(bytes);
+        if let Some(offset) = offset {
+            self.edits.push(Run::new(offset..offset + bytes.len(), 0));
+        }
+    }
+
+    /// Empties the node, and returns its buffer for new contents.
+    #[inline]
+    pub(super) fn rewrite(&mut self) -> &mut Vec<u8> {
+        self.clear();
+        &mut self.bytes
+    }
+
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.edits.clear();
+    }
+
+    /// Exchanges the contents of nodes that belong to different records.
+    pub(super) fn swap(&mut self, other: &mut Self) {
+        std::mem::swap(&mut self.bytes, &mut other.bytes);
+        self.edits.clear();
+        other.edits.clear();
+    }
+
+    /// Appends the stamp, which makes the node a page.
+    #[inline]
+    pub(super) fn seal(&mut self, stamp: u32) {
+        self.bytes.extend_from_slice(&stamp.to_le_bytes());
+    }
+
+    #[inline]
     pub(super) fn level(&self) -> u8 {
-        self.0.first().map_or(0, |level| LEVEL_MAX.min(*level))
+        self.bytes.first().map_or(0, |level| LEVEL_MAX.min(*level))
     }
 
     /// Returns the end offsets and the bytes of all cells.
     #[inline(always)]
     fn parts(&self) -> (&[[u8; 2]], &[u8]) {
-        let [_, low, high, rest @ ..] = &self.0[..] else { return (&[], &[]) };
+        let [_, low, high, rest @ ..] = &self.bytes[..] else { return (&[], &[]) };
         let count = usize::from(u16::from_le_bytes([*low, *high]));
         let (ends, cells) = rest.split_at_checked(2 * count).unwrap_or_default();
         (ends.as_chunks().0, cells)
@@ -148,8 +256,7 @@ impl Node {
     }
 
     pub(super) fn reset(&mut self, level: u8) {
-        self.0.clear();
-        self.0.extend_from_slice(&[level, 0, 0]);
+        self.rewrite().extend_from_slice(&[level, 0, 0]);
     }
 
     #[inline(always)]
@@ -174,39 +281,63 @@ impl Node {
 
     #[inline]
     pub(super) fn child(&self, index: usize) -> Result<Link> {
-        intact(Link::decode(self.cells(index..index + 1)?.bytes))
+        intact(Link::decode(self.bytes.get(..self.link_end(index)?).unwrap_or_default()))
     }
 
+    /// Returns the offset after a cell of an inner node, which ends with its link.
+    #[inline(always)]
+    fn link_end(&self, index: usize) -> Result<usize> {
+        let ends = self.parts().0;
+        let end = offset(*intact(ends.get(index))?);
+        let start = index.checked_sub(1).map_or(0, |it| offset(ends[it]));
+        intact((start + Link::BYTES < end).then_some(HEADER_BYTES + 2 * ends.len() + end))
+    }
+
+    #[inline]
     pub(super) fn set_child(&mut self, index: usize, link: Link) -> Result<()> {
-        let Cells { start, bytes, .. } = self.cells(index..index + 1)?;
-        let at = HEADER_BYTES + 2 * self.count() + start;
-        let cell = at..at + bytes.len();
-        *intact(self.0[cell].last_chunk_mut())? = link.encode();
+        let (end, encoded) = (self.link_end(index)?, link.encode());
+        let old: &mut [u8; Link::BYTES] =
+            intact(self.bytes.get_mut(..end).and_then(<[u8]>::last_chunk_mut))?;
+        // Usually the page number and the high bytes of the size stay.
+        let changed = match (old[..4] == encoded[..4], old[10..] == encoded[10..]) {
+            (true, true) => end - 8..end - 2,
+            _ => end - Link::BYTES..end,
+        };
+        *old = encoded;
+        self.edits.overwrite(changed);
         Ok(())
     }
 
-    /// Returns a range of the cells from `first` on. The keys before it have a lower [`key_prefix`]
+    /// Returns a range of the cells from `first` on, which is 0 or 1. The keys before it have a lower [`key_prefix`]
     /// than `prefix`, and those after it a higher one. The search has no unpredictable branches.
     #[inline]
     pub(super) fn narrow(&self, first: usize, prefix: u64) -> Range<usize> {
         let (ends, cells) = self.parts();
-        let prefix_of = |index: usize| {
-            let start = ends.get(index.wrapping_sub(1)).map_or(0, |end| offset(*end));
-            match cells.get(start..).and_then(<[u8]>::first_chunk::<9>) {
-                Some([len @ ..MEDIUM_KEY, key @ ..]) => {
-                    u64::from_be_bytes(*key) & !u64::MAX.unbounded_shr(8 * u32::from(*len))
-                }
-                _ => self.decode_prefix(index),
+        let prefix_of = |index: usize, start: usize| match cells.get(start..start + 9) {
+            Some(&[len @ ..MEDIUM_KEY, a, b, c, d, e, f, g, h]) => {
+                u64::from_be_bytes([a, b, c, d, e, f, g, h]) & PREFIX_MASKS[usize::from(len)]
             }
+            _ => self.decode_prefix(index),
         };
-        let (mut low, mut len) = (first, ends.len().saturating_sub(first));
-        while len > 0 {
-            let half = len / 2;
-            low = select_unpredictable(prefix_of(low + half) < prefix, low + len - half, low);
-            len = half;
+        let Some((_, starts)) = ends.split_last() else { return first..first };
+        // The cell after the one with this end offset.
+        let prefix_after = |end: &[u8; 2]| {
+            let index = (std::ptr::from_ref(end).addr() - starts.as_ptr().addr()) / 2 + 1;
+            prefix_of(index, offset(*end))
+        };
+        let mut low = 1 + starts.partition_point(|end| prefix_after(end) < prefix);
+        let mut high = low;
+        if low == 1 && first == 0 && prefix_of(0, 0) >= prefix {
+            low = 0;
         }
-        let mut next = low..ends.len().min(low + 2);
-        low..next.find(|index| prefix_of(*index) > prefix).unwrap_or(ends.len())
+        // Few keys have equal prefixes, or else all do.
+        for end in starts[high - 1..].iter().take(2) {
+            if prefix_after(end) > prefix {
+                return low..high;
+            }
+            high += 1;
+        }
+        low..ends.len()
     }
 
     /// A damaged cell has the prefix 0.
@@ -240,16 +371,33 @@ impl Node {
             self.reset(self.level());
         }
         let Cells { start, bytes: old, .. } = self.cells(range.clone())?;
-        let (old_bytes, old_count, old_len) = (old.len(), self.count(), self.0.len());
+        let (old_bytes, old_count, old_len) = (old.len(), self.count(), self.bytes.len());
         let count = old_count - range.len() + new.ends.len();
         let (old_at, at) = (HEADER_BYTES + 2 * old_count + start, HEADER_BYTES + 2 * count + start);
         let (suffix, suffix_to) = (old_at + old_bytes..old_len, at + new.bytes.len());
         let len = suffix_to + suffix.len();
         intact(u16::try_from(len).ok())?;
+        if (range.len(), new.ends.len(), old_bytes) == (1, 1, new.bytes.len()) {
+            self.bytes[at..suffix_to].copy_from_slice(new.bytes);
+            self.edits.overwrite(at..suffix_to);
+            return Ok(());
+        }
+        let growth = u16::from_le_bytes(short(new.bytes.len().wrapping_sub(old_bytes)));
+        let end_at = |index: usize| HEADER_BYTES + 2 * index;
+        if !self.edits.is_empty() {
+            let later_ends = end_at(range.end)..end_at(old_count);
+            self.edits.apply(&[
+                Run::new(0..1, 0),
+                Run::new(end_at(0)..end_at(range.start), end_at(0)),
+                Run::new(later_ends, end_at(range.start + new.ends.len())).with_addend(growth),
+                Run::new(end_at(old_count)..old_at, end_at(count)),
+                Run::new(suffix.clone(), suffix_to),
+            ]);
+        }
         // The later offsets and the earlier cells move together.
-        let middle = HEADER_BYTES + 2 * range.end..old_at;
+        let middle = end_at(range.end)..old_at;
         let middle_to = at - middle.len();
-        let bytes = &mut self.0;
+        let bytes = &mut self.bytes;
         bytes.resize(len.max(old_len), 0);
         if count < old_count {
             bytes.copy_within(middle.clone(), middle_to);
@@ -266,7 +414,6 @@ impl Node {
         for (end, source) in added.iter_mut().zip(new.ends) {
             *end = short((offset(*source) + start).wrapping_sub(new.start));
         }
-        let growth = u16::from_le_bytes(short(new.bytes.len().wrapping_sub(old_bytes)));
         for end in later {
             *end = u16::from_le_bytes(*end).wrapping_add(growth).to_le_bytes();
         }

@@ -2,6 +2,8 @@
 
 use std::cell::RefCell;
 
+use gridkv_cluster::model::delta::VALUE_BYTES_MIN;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
@@ -12,8 +14,7 @@ use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
-use crate::shard::view::kept_pages::KeptPages;
-use crate::shard::view::pages::mutation;
+use crate::shard::view::pages::{PageWrite, RootWrite, mutation};
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
 
 const SPARE_COUNT_MAX: usize = 8;
@@ -28,6 +29,7 @@ thread_local! {
 struct Buffers {
     pager: Pager,
     root: Vec<u8>,
+    root_edits: Edits,
     owner: Vec<u8>,
 }
 
@@ -56,15 +58,11 @@ fn check_complete(kind: Kind, pager: &Pager) -> Result<()> {
 impl PageSource for View {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         self.charge_work(PAGE_WORK)?;
-        Ok(self.peek(self.page_key(key))?.map(|record| record.value))
+        self.peek_page(key)
     }
 
     fn on_new_consumer(&self) {
         self.changed_keys().on_detail(Detail::NewConsumer);
-    }
-
-    fn kept_pages(&mut self) -> Option<&mut KeptPages> {
-        (!self.is_task()).then_some(&mut self.kept_pages)
     }
 
     fn on_bad_page(&mut self, key: &PageKey) -> Result<()> {
@@ -205,7 +203,6 @@ pub(crate) fn with_collection<T, E: From<Halt>>(
             write_collection(view, key, kind, expires_at, content_version, &mut buffers)?;
             view.on_final_write();
         }
-        view.kept_pages().into_iter().for_each(|it| buffers.pager.keep(it, must_write));
         Ok(result)
     };
     let result = run();
@@ -225,6 +222,7 @@ fn open_collection<'a>(
     mode: Mode,
     pager: &'a mut Pager,
 ) -> Result<Collection<'a>> {
+    let tracks_edits = !matches!(mode, Mode::Read | Mode::Peek) && view.logs_edits();
     let root = match mode {
         Mode::Read => view.read_any(key)?,
         Mode::Peek | Mode::Update | Mode::Build | Mode::Maintain => view.peek(key)?,
@@ -238,7 +236,10 @@ fn open_collection<'a>(
     {
         return Err(Error::WrongType.into());
     }
-    pager.open(root.map(|root| root.value))?;
+    match root {
+        Some(root) if tracks_edits => pager.open_for_edits(root.value)?,
+        _ => pager.open(root.map(|root| root.value))?,
+    }
     if mode != Mode::Build {
         check_complete(kind, pager)?;
     }
@@ -259,14 +260,14 @@ fn write_collection(
     kind: Kind,
     expires_at: Option<WallTime>,
     content_version: Option<Version>,
-    Buffers { pager, root, owner }: &mut Buffers,
+    Buffers { pager, root, root_edits, owner }: &mut Buffers,
 ) -> Result<()> {
     view.check_sizes(key, &[])?;
     let has_pages = pager.seal();
     if has_pages && pager.stored_page_count == 0 {
         assign_id(view, key, &mut pager.paging)?;
     }
-    pager.encode_root(kind, root);
+    let parts_at = pager.encode_root(kind, root);
     if content_version.is_some() {
         crate::root::set_content_version(root, content_version);
     }
@@ -275,21 +276,28 @@ fn write_collection(
         return view.remove(key).map(drop);
     }
     let value = (!pager.is_empty(kind)).then_some(&root[..]);
-    let root = mutation(key.bytes, value).with_expiry(value.and(expires_at));
+    let edits = value.filter(|it| has_pages || it.len() >= VALUE_BYTES_MIN);
+    let edits = edits.and_then(|root| pager.root_edits((root, parts_at), root_edits));
+    let mutation = mutation(key.bytes, value).with_expiry(value.and(expires_at));
+    let root = Some(RootWrite { token: key.token, mutation, edits });
+    if !has_pages && edits.is_some() {
+        return view.write_pages(&[], root);
+    }
     if !has_pages {
         view.budget().add(value.map_or(0, <[u8]>::len));
-        return view.apply(key.token, root).map(drop);
+        return view.apply(key.token, mutation).map(drop);
     }
-    let mut pages: SmallVec<[_; 16]> = pager.changes().collect();
+    let mut pages = SmallVec::<[_; 12]>::new();
+    pager.changes().for_each(|page| pages.push(page));
     let Paging { id, page_count, bytes, .. } = pager.paging;
     if bytes == 0 && !pager.has_trunks() {
-        pages.push((id.owner_key(), None));
+        pages.push(PageWrite::whole(id.owner_key(), None));
     } else if page_count != pager.stored_page_count || view.leader_slot().is_some() {
         // A cluster flushes by version, and no page may outlast its owner.
         Owner { root_key: key.bytes, page_count }.encode(owner);
-        pages.push((id.owner_key(), Some(owner)));
+        pages.push(PageWrite::whole(id.owner_key(), Some(owner)));
     }
-    view.write_pages(&pages, Some((key.token, root)))
+    view.write_pages(&pages, root)
 }
 
 /// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.

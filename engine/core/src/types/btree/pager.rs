@@ -9,8 +9,9 @@
 //! leave a trail of tombstones. The root holds a few free numbers. The others are in a chain of
 //! trunk pages, as in SQLite's free list.
 
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 
+use gridkv_cluster::model::edits::{Edits, Run};
 use gridkv_cluster::model::token::hidden::PAGED;
 use rustc_hash::FxHashMap;
 
@@ -19,8 +20,10 @@ use super::node::{Node, intact, short};
 use crate::account::Quota;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
-use crate::root::{CONTENT_VERSION_BYTES, DETACHED, Kind, Link, MAINTAINED, PageKey, Paging, take};
-use crate::shard::view::kept_pages::KeptPages;
+use crate::root::{
+    CONTENT_VERSION_BYTES, DETACHED, Id, Kind, Link, MAINTAINED, PageKey, Paging, take,
+};
+use crate::shard::view::pages::PageWrite;
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
 pub(super) const HEAD: usize = TREE_COUNT;
@@ -29,6 +32,10 @@ pub(super) const PART_COUNT: usize = TAIL + 1;
 /// The frame that holds cells on their way into a node.
 pub(super) const NEW: usize = PART_COUNT;
 const FIRST_PAGE: usize = NEW + 1;
+/// The pages in earlier frames are found by a linear search.
+const FIRST_INDEXED: usize = FIRST_PAGE + 12;
+/// The size of the entry count and the length of a part.
+const PART_HEADER_BYTES: usize = 6;
 
 /// The size of the free page numbers in a root or a trunk.
 const FREE_BYTES_MAX: usize = 128;
@@ -50,11 +57,6 @@ const SEARCHES_PER_CHARGE: usize = 64;
 pub(crate) trait PageSource {
     /// Returns the value of a page. After [`Halt::Wait`](crate::error::Halt::Wait), further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
-
-    /// Returns the pages that earlier commands have left open.
-    fn kept_pages(&mut self) -> Option<&mut KeptPages> {
-        None
-    }
 
     /// Handles a page that is missing or has the wrong stamp. On success, it is read once more.
     fn on_bad_page(&mut self, _key: &PageKey) -> Result<()> {
@@ -116,8 +118,6 @@ enum State {
 struct Frame {
     node: Node,
     number: u32,
-    /// The stamp of the stored page.
-    stamp: u32,
     state: State,
     /// The share of the stored page in [`Paging::bytes`].
     stored_bytes: usize,
@@ -126,9 +126,17 @@ struct Frame {
 impl Frame {
     #[inline]
     fn clear(&mut self) {
-        self.node.0.clear();
-        self.node.0.shrink_to(SPARE_BYTES_MAX);
+        self.node.rewrite().shrink_to(SPARE_BYTES_MAX);
     }
+}
+
+/// A root as it was opened, which is the base of its edits.
+#[derive(Default)]
+struct StoredRoot {
+    bytes: Vec<u8>,
+    /// The location of all parts, and the offset of the header of each one that is present.
+    parts: Range<usize>,
+    offsets: [Option<usize>; PART_COUNT],
 }
 
 /// The nodes of a collection by frame index. The frame of a part has its top node.
@@ -136,8 +144,13 @@ impl Frame {
 pub(crate) struct Pager {
     frames: Vec<Frame>,
     used_count: usize,
+    /// The frames from [`FIRST_INDEXED`] on.
     by_number: FxHashMap<u32, usize>,
+    /// Empty unless the nodes track their edits.
+    stored_root: StoredRoot,
     pub(crate) paging: Paging,
+    /// The key of page 0, if the stored root has pages.
+    first_key: PageKey,
     /// The page count of the stored root, which is 0 unless it has an ID.
     pub(crate) stored_page_count: u32,
     free: Vec<u8>,
@@ -179,6 +192,23 @@ impl IndexMut<usize> for Pager {
 impl Pager {
     /// Starts with a stored root, or with an empty collection.
     pub(crate) fn open(&mut self, root: Option<&[u8]>) -> Result<()> {
+        self.stored_root.bytes.clear();
+        self.start(root)
+    }
+
+    /// Like [`Pager::open`], and tracks how the root and the pages change.
+    pub(crate) fn open_for_edits(&mut self, root: &[u8]) -> Result<()> {
+        root.clone_into(&mut self.stored_root.bytes);
+        self.stored_root.offsets = [None; PART_COUNT];
+        self.start(Some(root))
+    }
+
+    #[inline]
+    const fn tracks_edits(&self) -> bool {
+        !self.stored_root.bytes.is_empty()
+    }
+
+    fn start(&mut self, root: Option<&[u8]>) -> Result<()> {
         if self.frames.is_empty() {
             self.frames.resize_with(FIRST_PAGE, Frame::default);
         }
@@ -192,7 +222,7 @@ impl Pager {
     /// Removes all entries. Stored pages are left to the sweep.
     pub(super) fn clear_trees(&mut self) {
         self.close();
-        self.frames[..PART_COUNT].iter_mut().for_each(|frame| frame.node.0.clear());
+        self.frames[..PART_COUNT].iter_mut().for_each(|frame| frame.node.clear());
         self.free.clear();
         (self.paging, self.stored_page_count, self.sizes, self.detached) = Default::default();
         self.is_changed = true;
@@ -202,45 +232,27 @@ impl Pager {
     #[inline]
     pub(crate) fn close(&mut self) {
         if self.used_count > FIRST_PAGE {
-            self.by_number.clear();
+            for frame in &mut self.frames[FIRST_PAGE..self.used_count.min(SPARE_COUNT_MAX)] {
+                frame.clear();
+            }
             if self.frames.len() > SPARE_COUNT_MAX {
                 paced(self.frames.drain(SPARE_COUNT_MAX..)).for_each(drop);
+                self.frames.shrink_to(SPARE_COUNT_MAX);
             }
-            self.frames[FIRST_PAGE..self.used_count.min(SPARE_COUNT_MAX)]
-                .iter_mut()
-                .for_each(Frame::clear);
-            self.frames.shrink_to(SPARE_COUNT_MAX);
-            self.by_number.shrink_to(SPARE_COUNT_MAX);
+            if self.used_count > FIRST_INDEXED {
+                self.by_number.clear();
+                self.by_number.shrink_to(SPARE_COUNT_MAX);
+            }
         }
         self.used_count = FIRST_PAGE;
     }
 
-    /// Leaves the first pages to the next command, and the changed ones only if they are sealed.
-    /// [`Pager::close`] must follow.
-    #[inline]
-    pub(crate) fn keep(&mut self, kept: &mut KeptPages, is_sealed: bool) {
-        for frame in &mut self.frames[FIRST_PAGE..self.used_count.min(SPARE_COUNT_MAX)] {
-            let Frame { ref mut node, number, mut stamp, state, .. } = *frame;
-            if state == State::Changed && is_sealed {
-                node.0.truncate(node.0.len() - size_of::<u32>());
-                stamp = self.stamp;
-            } else if state != State::Clean {
-                continue;
-            }
-            kept.keep(
-                self.paging.id,
-                Link { number, stamp, size: 0 },
-                node.level() > 0,
-                &mut node.0,
-            );
-        }
-    }
-
     fn decode_root(&mut self, mut root: &[u8]) -> Option<()> {
-        let root = &mut root;
+        let (mut end, root) = (root.len(), &mut root);
         if root.split_off_first()? & PAGED != 0 {
             self.paging = Paging::take(root)?;
             self.stored_page_count = self.paging.page_count;
+            self.first_key = self.paging.id.page_key(0);
             let [len] = take(root)?;
             self.free.extend_from_slice(root.split_off(..usize::from(len))?);
         }
@@ -250,21 +262,27 @@ impl Pager {
         let [present] = take(root)?;
         if present & MAINTAINED != 0 {
             *root = root.split_last_chunk::<CONTENT_VERSION_BYTES>()?.0;
+            end -= CONTENT_VERSION_BYTES;
         }
         if present & DETACHED != 0 {
             self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
         }
+        let start = end - root.len();
         for part in (0..PART_COUNT).filter(|part| present >> part & 1 == 1) {
+            let offset = self.tracks_edits().then(|| end - root.len());
+            self.stored_root.offsets[part] = offset;
             self.sizes[part] = u32::from_le_bytes(take(root)?);
             let len = u16::from_le_bytes(take(root)?);
-            self[part].0.extend_from_slice(root.split_off(..usize::from(len))?);
+            self[part]
+                .load(root.split_off(..usize::from(len))?, offset.map(|it| it + PART_HEADER_BYTES));
             self[part].is_valid(self.sizes[part]).then_some(())?;
         }
+        self.stored_root.parts = start..end - root.len();
         root.iter().all(|byte| *byte == 0).then_some(())
     }
 
-    /// Encodes the root after [`Pager::seal`].
-    pub(crate) fn encode_root(&self, kind: Kind, out: &mut Vec<u8>) {
+    /// Encodes the root after [`Pager::seal`]. Returns the offset of its first part.
+    pub(crate) fn encode_root(&self, kind: Kind, out: &mut Vec<u8>) -> usize {
         out.clear();
         out.push(kind as u8);
         if self.paging.bytes > 0 {
@@ -281,16 +299,42 @@ impl Pager {
             out[present_at] = DETACHED;
             out.extend_from_slice(&link.encode());
         }
+        let parts_at = out.len();
         for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
             out[present_at] |= 1 << part;
             out.extend_from_slice(&self.sizes[part].to_le_bytes());
-            out.extend_from_slice(&short(self[part].0.len()));
-            out.extend_from_slice(&self[part].0);
+            out.extend_from_slice(&short(self[part].len()));
+            out.extend_from_slice(self[part].bytes());
         }
         // A removal may refill an end, and must not need more memory for its headers.
         for _ in (HEAD..=TAIL).filter(|end| self.paging.bytes > 0 && self.sizes[*end] == 0) {
             out.extend_from_slice(&[0; 9]);
         }
+        parts_at
+    }
+
+    /// Returns how `root` differs from the stored one, if that is tracked. Its parts, from `parts_at` on,
+    /// must be as [`Pager::encode_root`] has written them.
+    pub(crate) fn root_edits<'e>(
+        &self,
+        (root, parts_at): (&[u8], usize),
+        edits: &'e mut Edits,
+    ) -> Option<&'e Edits> {
+        self.tracks_edits().then_some(())?;
+        let (StoredRoot { bytes: stored, parts, offsets }, mut at) = (&self.stored_root, parts_at);
+        edits.clear();
+        edits.push_common((&stored[..parts.start], 0), (&root[..at], 0));
+        for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
+            if let Some(from) = offsets[part]
+                && stored[from..][..PART_HEADER_BYTES] == root[at..][..PART_HEADER_BYTES]
+            {
+                edits.push(Run::new(from..from + PART_HEADER_BYTES, at));
+            }
+            edits.push_part(self[part].edits(), at + PART_HEADER_BYTES);
+            at += PART_HEADER_BYTES + self[part].len();
+        }
+        edits.push_common((&stored[parts.end..], parts.end), (&root[at..], at));
+        Some(edits)
     }
 
     pub(crate) fn is_empty(&self, kind: Kind) -> bool {
@@ -308,54 +352,71 @@ impl Pager {
         let mut has_changes = false;
         let frames = self.frames[FIRST_PAGE..self.used_count].iter_mut();
         for frame in paced(frames.filter(|frame| frame.state != State::Clean)) {
-            let bytes = if frame.state == State::Changed { frame.node.0.len() } else { 0 };
+            let bytes = if frame.state == State::Changed { frame.node.len() } else { 0 };
             let total = self.paging.bytes.saturating_add(bytes as u64);
             self.paging.bytes = total.saturating_sub(frame.stored_bytes as u64);
-            frame.node.0.extend_from_slice(&self.stamp.to_le_bytes());
+            frame.node.seal(self.stamp);
             has_changes = true;
         }
         has_changes && (self.paging.bytes > 0 || self.stored_page_count > 0)
     }
 
-    /// Returns the keys and new values of the sealed pages.
-    pub(crate) fn changes(&self) -> impl Iterator<Item = (PageKey, Option<&[u8]>)> {
-        self.frames[FIRST_PAGE..self.used_count].iter().filter_map(|frame| {
+    /// Returns the writes of the sealed pages.
+    #[inline]
+    pub(crate) fn changes(&self) -> impl Iterator<Item = PageWrite<'_>> {
+        let is_stored = self.stored_page_count > 0;
+        let first_key = if is_stored { self.first_key } else { self.paging.id.page_key(0) };
+        self.frames[FIRST_PAGE..self.used_count].iter().filter_map(move |frame| {
             let value = match frame.state {
-                State::Changed | State::Trunk => Some(&frame.node.0[..]),
+                State::Changed | State::Trunk => Some(frame.node.bytes()),
                 State::Freed if frame.number < self.stored_page_count => None,
                 State::Freed | State::Clean => return None,
             };
-            Some((self.paging.id.page_key(frame.number), value))
+            let edits = Some(frame.node.edits()).filter(|it| !it.is_empty());
+            Some(PageWrite { key: Id::sibling_key(first_key, frame.number), value, edits })
         })
+    }
+
+    #[inline]
+    fn find_frame(&self, number: u32) -> Option<usize> {
+        let unindexed = &self.frames[FIRST_PAGE..self.used_count.min(FIRST_INDEXED)];
+        match unindexed.iter().position(|it| it.number == number) {
+            Some(position) => Some(FIRST_PAGE + position),
+            None if self.used_count > FIRST_INDEXED => self.by_number.get(&number).copied(),
+            None => None,
+        }
+    }
+
+    /// Returns an empty frame for a page that has none.
+    #[inline]
+    fn add_frame(&mut self, number: u32, stored_bytes: usize) -> usize {
+        let index = self.used_count;
+        if index == self.frames.len() {
+            self.frames.push(Frame::default());
+        }
+        if index >= FIRST_INDEXED {
+            self.by_number.insert(number, index);
+        }
+        let frame = &mut self.frames[index];
+        frame.number = number;
+        frame.state = State::Clean;
+        frame.stored_bytes = stored_bytes;
+        self.used_count += 1;
+        index
     }
 
     /// Returns the frame of a page, which is empty if the page had none.
     fn frame_for(&mut self, number: u32, stored_bytes: usize) -> usize {
-        *self.by_number.entry(number).or_insert_with(|| {
-            if self.used_count == self.frames.len() {
-                self.frames.push(Frame::default());
-            }
-            let frame = &mut self.frames[self.used_count];
-            (frame.number, frame.state, frame.stored_bytes) = (number, State::Clean, stored_bytes);
-            self.used_count += 1;
-            self.used_count - 1
-        })
+        self.find_frame(number).unwrap_or_else(|| self.add_frame(number, stored_bytes))
     }
 
     /// Returns the frame of a page, which is read if necessary.
     pub(super) fn load(&mut self, source: &mut dyn PageSource, link: Link) -> Result<usize> {
-        if let Some(&frame) = self.by_number.get(&link.number) {
+        if let Some(frame) = self.find_frame(link.number) {
             return intact((self.frames[frame].state != State::Freed).then_some(frame));
         }
         intact((link.number < self.stored_page_count).then_some(()))?;
-        if let Some(page) = source.kept_pages().and_then(|it| it.find(self.paging.id, link)) {
-            let frame = self.frame_for(link.number, page.len());
-            self.loaded_bytes += page.len();
-            self.frames[frame].stamp = link.stamp;
-            std::mem::swap(&mut self[frame].0, page);
-            return source.charge(PAGE_WORK).map(|()| frame);
-        }
-        let key = self.paging.id.page_key(link.number);
+        let key = Id::sibling_key(self.first_key, link.number);
         if let Some(frame) = self.add_page(link, source.read_page(&key)?) {
             return Ok(frame);
         }
@@ -364,18 +425,18 @@ impl Pager {
     }
 
     /// Copies a page into a new frame, unless it is missing or has the wrong stamp.
-    #[inline]
+    #[inline(always)]
     fn add_page(&mut self, link: Link, page: Option<&[u8]>) -> Option<usize> {
         let (bytes, stamp) = page?.split_last_chunk()?;
-        let frame = self.frame_for(link.number, bytes.len());
+        let (frame, offset) =
+            (self.add_frame(link.number, bytes.len()), self.tracks_edits().then_some(0));
         // Checking the stamp first would wait for one cache miss before starting the others.
-        self[frame].0.extend_from_slice(bytes);
+        self[frame].load(bytes, offset);
         if *stamp != link.stamp.to_le_bytes() {
             self.release_from(frame);
             return None;
         }
         self.loaded_bytes += bytes.len();
-        self.frames[frame].stamp = link.stamp;
         Some(frame)
     }
 
@@ -387,8 +448,10 @@ impl Pager {
     /// Drops the pages in the frames from `first` on.
     #[inline]
     pub(super) fn release_from(&mut self, first: usize) {
-        for frame in &mut self.frames[first..self.used_count] {
-            self.by_number.remove(&frame.number);
+        for (frame, index) in self.frames[first..self.used_count].iter_mut().zip(first..) {
+            if index >= FIRST_INDEXED {
+                self.by_number.remove(&frame.number);
+            }
             frame.clear();
         }
         self.used_count = first;
@@ -426,8 +489,8 @@ impl Pager {
         } else if self.has_trunks() {
             let index = self.load(source, self.paging.trunk)?;
             let frame = &mut self.frames[index];
-            self.free.extend_from_slice(intact(frame.node.0.get(..FREE_BYTES_MAX))?);
-            self.paging.trunk = intact(Link::decode(&frame.node.0))?;
+            self.free.extend_from_slice(intact(frame.node.bytes().get(..FREE_BYTES_MAX))?);
+            self.paging.trunk = intact(Link::decode(frame.node.bytes()))?;
             if frame.state == State::Clean {
                 frame.stored_bytes = 0;
             }
@@ -436,13 +499,13 @@ impl Pager {
             self.paging.page_count = intact(self.paging.page_count.checked_add(1))?;
             self.frame_for(self.paging.page_count - 1, 0)
         };
-        self[frame].0.clear();
+        self[frame].clear();
         Ok(frame)
     }
 
     pub(super) fn free(&mut self, frame: usize) {
-        let Frame { node: Node(bytes), number, state, .. } = &mut self.frames[frame];
-        bytes.clear();
+        let Frame { node, number, state, .. } = &mut self.frames[frame];
+        let bytes = node.rewrite();
         bytes.shrink_to(if frame < SPARE_COUNT_MAX { SPARE_BYTES_MAX } else { 0 });
         if self.free.len() < FREE_BYTES_MAX {
             self.free.extend_from_slice(&number.to_le_bytes());
@@ -467,9 +530,10 @@ impl Pager {
                 return Ok(());
             }
             let frame = self.load(source, trunk)?;
-            numbers = [intact(self[frame].0.get(..FREE_BYTES_MAX))?, &trunk.number.to_le_bytes()]
-                .concat();
-            trunk = intact(Link::decode(&self[frame].0))?;
+            numbers =
+                [intact(self[frame].bytes().get(..FREE_BYTES_MAX))?, &trunk.number.to_le_bytes()]
+                    .concat();
+            trunk = intact(Link::decode(self[frame].bytes()))?;
         }
         Err(Error::Corrupt.into())
     }

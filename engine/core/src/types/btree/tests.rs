@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
+use gridkv_cluster::model::delta;
+use gridkv_cluster::model::edits::Edits;
 
 use super::*;
 use crate::error::Wait;
 use crate::root::PageKey;
+use crate::shard::view::pages::PageWrite;
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -54,6 +57,15 @@ impl PageSource for Store {
     }
 }
 
+/// Checks that edits turn a stored record into `value`.
+fn assert_edits(edits: Option<&Edits>, stored: Option<&Vec<u8>>, value: &[u8]) {
+    let Some(edits) = edits else { return };
+    let (mut record, mut body) =
+        (stored.expect("only a stored record is edited").clone(), Vec::new());
+    assert!(edits.encode(record.len(), value, 1 << 30, &mut body));
+    assert!(delta::apply_body(&body, &mut record, 1 << 30).is_some() && record == value);
+}
+
 impl Store {
     fn run<T>(
         &mut self,
@@ -61,7 +73,10 @@ impl Store {
         work: impl FnOnce(&mut Collection<'_>) -> Result<T>,
     ) -> Result<T> {
         let pager = &mut Pager::default();
-        pager.open(self.root.as_deref())?;
+        match &self.root {
+            Some(root) => pager.open_for_edits(root)?,
+            None => pager.open(None)?,
+        }
         self.stamp += 1;
         pager.stamp = self.stamp;
         let (now, expires_at, value_bytes_max) = (WallTime::EPOCH, None, 1 << 20);
@@ -85,10 +100,14 @@ impl Store {
             self.pages.clear();
         }
         self.page_write_count += usize::from(pager.seal());
-        pager.encode_root(kind, self.root.get_or_insert_default());
+        let (mut root, mut edits) = (Vec::new(), Edits::default());
+        let parts_at = pager.encode_root(kind, &mut root);
+        assert_edits(pager.root_edits((&root, parts_at), &mut edits), self.root.as_ref(), &root);
+        self.root = Some(root);
         self.written_bytes = self.root.as_ref().unwrap().len();
         self.page_count = pager.paging.page_count;
-        for (key, value) in pager.changes() {
+        for PageWrite { key, value, edits } in pager.changes() {
+            assert_edits(edits, self.pages.get(&key), value.unwrap_or_default());
             self.written_bytes += value.map_or(0, <[u8]>::len);
             self.pages.remove(&key);
             self.pages.extend(value.map(|value| (key, value.to_vec())));
@@ -168,6 +187,23 @@ fn remove(tree: &mut Collection<'_>, model: &mut Entries, rng: &mut Rng) -> Resu
         return Ok(matches && tree.remove(0, key)? && !tree.remove(0, key)?);
     }
     tree.remove_range(0, range).map(|()| matches)
+}
+
+#[test]
+fn appended_entries_form_a_valid_tree() {
+    for (seed, count, rarity) in [(1, 0, 1), (2, 3, 1), (3, 400, 2), (4, 20_000, 500)] {
+        let (rng, mut store) = (&mut Rng::with_seed(seed), Store::default());
+        let entry = |_| (random_bytes(rng, rarity), random_bytes(rng, rarity));
+        let model: Entries =
+            (0..count).map(entry).collect::<BTreeMap<_, _>>().into_iter().collect();
+        let all = model.iter().map(|(key, value)| (&key[..], &value[..]));
+        store.run(Kind::Set, |it| it.append_all(0, all)).unwrap();
+        assert!(store.entries(Kind::Set).unwrap() == model);
+        let find_all = |tree: &mut Collection<'_>| {
+            model.iter().try_fold(true, |all, it| Ok(all && tree.get(0, &it.0)? == Some(&it.1)))
+        };
+        assert_eq!(store.run(Kind::Set, find_all), Ok(true));
+    }
 }
 
 #[test]

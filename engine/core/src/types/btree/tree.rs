@@ -29,6 +29,7 @@ pub(super) const INLINE_KEY_BYTES: usize = 512;
 pub(super) const INLINE_VALUE_BYTES: usize = 1_024;
 
 impl Collection<'_> {
+    #[inline(always)]
     pub(super) fn load_child(&mut self, parent: usize, index: usize) -> Result<usize> {
         let link = self.pager[parent].child(index)?;
         let frame = self.pager.load(self.source, link)?;
@@ -46,7 +47,7 @@ impl Collection<'_> {
         }
         self.source.charge(link.size as usize / 4)?;
         let frame = self.pager.load(self.source, link)?;
-        intact((self.pager[frame].0.len() == link.size as usize).then_some(frame))
+        intact((self.pager[frame].len() == link.size as usize).then_some(frame))
     }
 
     /// Returns the key or the value of a cell.
@@ -58,7 +59,7 @@ impl Collection<'_> {
     ) -> Result<&[u8]> {
         match select(self.pager[frame].cell(index)?).overflow {
             None => Ok(select(self.pager[frame].cell(index)?).bytes),
-            Some(link) => self.load_overflow(link).map(|frame| &self.pager[frame].0[..]),
+            Some(link) => self.load_overflow(link).map(|frame| self.pager[frame].bytes()),
         }
     }
 
@@ -68,7 +69,7 @@ impl Collection<'_> {
         let links = [key.overflow, value.overflow];
         let [key, value] = links.map(|link| link.map(|it| self.load_overflow(it)).transpose());
         let cell = self.pager[frame].cell(index)?;
-        let bytes = |frame: usize| &self.pager[frame].0[..];
+        let bytes = |frame: usize| self.pager[frame].bytes();
         Ok((key?.map_or(cell.key.bytes, bytes), value?.map_or(cell.value.bytes, bytes)))
     }
 
@@ -78,7 +79,7 @@ impl Collection<'_> {
         let Field { bytes, overflow } = self.pager[frame].cell(index)?.key;
         match overflow {
             Some(link) if key.get(..PREFIX_BYTES) == Some(bytes) => {
-                self.load_overflow(link).map(|frame| self.pager[frame].0[..].cmp(key))
+                self.load_overflow(link).map(|frame| self.pager[frame].bytes().cmp(key))
             }
             _ => Ok(bytes.cmp(key)),
         }
@@ -150,8 +151,9 @@ impl Collection<'_> {
         }
         self.source.charge(bytes.len())?;
         let frame = self.pager.allocate(self.source)?;
-        self.pager[frame].0.reserve(bytes.len() + size_of::<u32>());
-        self.pager[frame].0.extend_from_slice(bytes);
+        let page = self.pager[frame].rewrite();
+        page.reserve(bytes.len() + size_of::<u32>());
+        page.extend_from_slice(bytes);
         Ok(Field { bytes, overflow: Some(self.pager.relink(frame, bytes.len() as u64)?) })
     }
 
@@ -205,7 +207,7 @@ impl Collection<'_> {
                 self.split(parent, index, frame)?;
             } else if size == 0 {
                 self.remove_child(parent, index, frame)?;
-            } else if self.pager[frame].0.len() < NODE_BYTES / 4 && self.pager[parent].count() > 1 {
+            } else if self.pager[frame].len() < NODE_BYTES / 4 && self.pager[parent].count() > 1 {
                 self.merge(parent, index.max(1))?;
             }
             frame = parent;
@@ -233,13 +235,19 @@ impl Collection<'_> {
     }
 
     /// Splits the child `left` in half if it is too large.
+    #[inline(always)]
     fn split(&mut self, parent: usize, index: usize, left: usize) -> Result<()> {
         let node = &self.pager[left];
-        let (count, level) = (node.count(), node.level());
-        if node.0.len() <= NODE_BYTES || count < 2 {
+        if node.len() <= NODE_BYTES || node.count() < 2 {
             return Ok(());
         }
-        let middle = node.count_within(node.0.len() / 2).clamp(1, count - 1);
+        self.split_in_half(parent, index, left)
+    }
+
+    fn split_in_half(&mut self, parent: usize, index: usize, left: usize) -> Result<()> {
+        let node = &self.pager[left];
+        let (count, level) = (node.count(), node.level());
+        let middle = node.count_within(node.len() / 2).clamp(1, count - 1);
         let right = self.pager.allocate(self.source)?;
         self.pager[right].reset(level);
         self.move_cells(left, middle..count, right)?;
@@ -269,7 +277,7 @@ impl Collection<'_> {
     /// Merges a child into its left sibling if there is enough space.
     fn merge(&mut self, parent: usize, index: usize) -> Result<()> {
         let (left, right) = (self.load_child(parent, index - 1)?, self.load_child(parent, index)?);
-        if self.pager[left].0.len() + self.pager[right].0.len() > NODE_BYTES / 4 * 3 {
+        if self.pager[left].len() + self.pager[right].len() > NODE_BYTES / 4 * 3 {
             return Ok(());
         }
         if self.pager[right].level() > 0 {
@@ -293,12 +301,12 @@ impl Collection<'_> {
     /// Moves a top node that is too large into a page.
     #[inline]
     fn grow(&mut self, part: usize) -> Result<()> {
-        if self.pager[part].0.len() <= self.top_bytes_max(part) {
+        if self.pager[part].len() <= self.top_bytes_max(part) {
             return Ok(());
         }
         let child = self.pager.allocate(self.source)?;
         let [top, node] = self.pager.pair([part, child])?;
-        std::mem::swap(top, node);
+        top.swap(node);
         top.reset(node.level() + 1);
         let link = self.recount(child)?;
         self.new_child(None, link)?;
@@ -309,16 +317,16 @@ impl Collection<'_> {
     /// Replaces a top node with its only child while that is small.
     fn shrink(&mut self, part: usize) -> Result<()> {
         if self.pager[part].count() == 0 {
-            self.pager[part].0.clear();
+            self.pager[part].clear();
         }
         while self.pager[part].level() > 0 && self.pager[part].count() == 1 {
             let child = self.load_child(part, 0)?;
-            if self.pager[child].0.len() > self.top_bytes_max(child) / 4 * 3 {
+            if self.pager[child].len() > self.top_bytes_max(child) / 4 * 3 {
                 break;
             }
             self.free_cells(part, 0..1)?;
             let [top, node] = self.pager.pair([part, child])?;
-            std::mem::swap(top, node);
+            top.swap(node);
             self.pager.free(child);
         }
         Ok(())

@@ -77,7 +77,7 @@ impl Collection<'_> {
     fn claim_page(&mut self, link: Link, state: &mut Verification) -> Result<usize> {
         intact(state.pages.insert(link.number).then_some(()))?;
         let frame = self.pager.load(self.source, link)?;
-        state.bytes += self.pager[frame].0.len() as u64;
+        state.bytes += self.pager[frame].len() as u64;
         Ok(frame)
     }
 

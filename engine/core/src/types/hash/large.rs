@@ -69,22 +69,29 @@ pub(crate) fn position(name: &[u8]) -> u64 {
     xxh3_64(name) >> 32
 }
 
+#[inline(always)]
 fn concat(parts: &[&[u8]]) -> Bytes {
     let mut bytes = Bytes::new();
     parts.iter().for_each(|part| bytes.extend_from_slice(part));
     bytes
 }
 
+#[inline]
 fn field_key(name: &[u8]) -> Bytes {
     concat(&[&position(name).to_be_bytes()[4..], name])
 }
 
 fn decode<'a>(key: &'a [u8], stored: &'a [u8]) -> Result<Field<'a>> {
+    decode_value(intact(key.get(4..))?, stored)
+}
+
+#[inline]
+fn decode_value<'a>(name: &'a [u8], stored: &'a [u8]) -> Result<Field<'a>> {
     let (value, time) = match intact(stored.split_last())? {
         (0, value) => (value, &[][..]),
         (_, rest) => rest.split_at(intact(rest.len().checked_sub(8))?),
     };
-    Ok(Field { name: intact(key.get(4..))?, value, expires_at: decode_time(time) })
+    Ok(Field { name, value, expires_at: decode_time(time) })
 }
 
 /// Copies of entries, with the offsets of each key and the end of its value.
@@ -129,7 +136,18 @@ impl Copies {
     }
 }
 
+/// Returns a field if it is live.
+#[inline]
+pub(crate) fn get<'a>(hash: &'a mut Collection<'_>, name: &'a [u8]) -> Result<Option<Field<'a>>> {
+    let now = hash.now;
+    let field = hash.get(FIELDS, &field_key(name))?.map(|stored| decode_value(name, stored));
+    Ok(field.transpose()?.filter(|it| it.is_live(now)))
+}
+
 fn expired_count(hash: &mut Collection<'_>) -> Result<u64> {
+    if hash.len(EXPIRIES) == 0 {
+        return Ok(0);
+    }
     Ok(hash.rank(EXPIRIES, &(hash.now.as_millis() + 1).to_be_bytes())?.0)
 }
 
@@ -248,6 +266,7 @@ pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usiz
     for edit in edits {
         let (key, now, max_bytes) = (field_key(edit.name()), hash.now, hash.value_bytes_max);
         let old = hash.get(FIELDS, &key)?.map(|stored| decode(&key, stored)).transpose()?;
+        let exists = old.is_some();
         let live = old.filter(|it| it.is_live(now));
         let new = match (*edit, live) {
             (Edit::Set(field), _) => Some(field),
@@ -268,11 +287,11 @@ pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usiz
             removed.extend(old_at.map(|_| concat(&[&encode_time(old_at), &key])));
             added.extend(at.map(|_| concat(&[&encode_time(at), &key])));
         }
-        let suffix = at.map_or_else(|| concat(&[&[0]]), |_| concat(&[&encode_time(at), &[1]]));
-        match new.map(|field| concat(&[field.value, &suffix])) {
-            Some(stored) => hash.insert(FIELDS, &key, &stored)?,
-            None => hash.remove(FIELDS, &key)?,
-        };
+        let stored = new.map(|field| match at {
+            None => concat(&[field.value, &[0]]),
+            Some(_) => concat(&[field.value, &encode_time(at), &[1]]),
+        });
+        hash.set_found(FIELDS, &key, exists, stored.as_deref())?;
         // Setting an equal value counts as a change, as for a small hash.
         hash.pager.is_changed = true;
     }

@@ -14,11 +14,12 @@ use smallvec::{SmallVec, smallvec};
 pub use self::edit::{Edit, Splice};
 use self::large::{Selection, Summary};
 pub use self::small::{Field, Fields};
+use super::btree::Collection;
 use super::btree::open::Mode;
 use crate::error::{Error, Halt, Result};
 use crate::root::Kind;
 use crate::shard::{Key, View, parse_integer};
-use crate::types::btree::open::{replace_collection, update_collection, with_collection};
+use crate::types::btree::open::{replace_collection, with_collection};
 
 /// The size up to which a hash stays a single value.
 const SMALL_HASH_BYTES: usize = 8 << 10;
@@ -75,13 +76,10 @@ pub(crate) fn visit_hash<C, E: From<Halt>>(
         start(context, fields.live_count(now));
         return fields.live(now).try_for_each(|field| visit(context, field));
     }
-    let next_expiry = with_collection(view, key, Kind::Hash, Mode::Peek, |it| -> Result<_, E> {
+    with_large_hash(view, key, Mode::Peek, |it| {
         start(context, large::live_count(it)? as usize);
-        large::for_each(it, |field| visit(context, field))?;
-        Ok(large::next_expiry(it)?)
-    })?;
-    on_fields_cached(view, key, next_expiry);
-    Ok(())
+        large::for_each(it, |field| visit(context, field))
+    })
 }
 
 /// Runs `work` on one field, if it is live.
@@ -93,7 +91,31 @@ pub(crate) fn read_field<T>(
     work: impl FnOnce(Option<Field<'_>>) -> T,
 ) -> Result<T> {
     let now = view.now();
-    read_hash(view, key, Selection::Names(&[name]), |fields, _| work(fields.get(name, now)))
+    if let Some(fields) = small_fields(view.read_any(key)?)? {
+        return Ok(work(fields.get(name, now)));
+    }
+    with_large_hash(view, key, Mode::Peek, |it| large::get(it, name).map(work))
+}
+
+/// Runs `work` on a large hash, and sets the timer of client-side caches for its next expiry.
+#[inline]
+fn with_large_hash<T, E: From<Halt>>(
+    view: &mut View,
+    key: Key<'_>,
+    mode: Mode,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    let is_tracked = view.changed_keys().directory().is_tracked();
+    let mut next_expiry = None;
+    let result = with_collection(view, key, Kind::Hash, mode, |it| -> Result<_, E> {
+        let result = work(it)?;
+        if is_tracked {
+            next_expiry = large::next_expiry(it)?;
+        }
+        Ok(result)
+    })?;
+    on_fields_cached(view, key, next_expiry);
+    Ok(result)
 }
 
 /// Appends the selected fields of a large hash to `out`, in the encoding of a small one.
@@ -170,11 +192,7 @@ fn edit_copy(
     let expires_at = record.and_then(|it| it.expires_at);
     Edit::normalize(edits);
     let Some(fields) = small_fields(record)? else {
-        let (count, next_expiry) = update_collection(view, key, Kind::Hash, |it| {
-            Ok::<_, Halt>((large::edit(it, edits)?, large::next_expiry(it)?))
-        })?;
-        on_fields_cached(view, key, next_expiry);
-        return Ok(count);
+        return with_large_hash(view, key, Mode::Update, |it| large::edit(it, edits));
     };
     edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
     if edits.is_empty() {

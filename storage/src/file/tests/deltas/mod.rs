@@ -1,5 +1,7 @@
 //! Changes that are logged as deltas. The crash tests combine them with all faults.
 
+mod attachments;
+
 use gridkv_cluster::model::token::hidden;
 
 use super::*;
@@ -25,6 +27,18 @@ fn write_pages(fx: &mut Fixture, last: u16) {
         fx.set(KEY, &page(number));
         fx.commit();
     }
+}
+
+/// Returns the files and offsets of the delta records that have been written, in WAL order.
+fn delta_locations(fx: &mut Fixture) -> Vec<(FileId, u64)> {
+    fx.store.quiesce();
+    let mut locations = Vec::new();
+    for file in fx.store.segment_files() {
+        let entries = fx.store.list_records(file).unwrap().into_iter();
+        let deltas = entries.filter(|it| it.kind == Kind::Delta);
+        locations.extend(deltas.map(|it| (file, it.offset.into())));
+    }
+    locations
 }
 
 /// Writes unrelated data of this many segments.
@@ -54,23 +68,22 @@ fn small_change_costs_its_own_size() {
 }
 
 #[test]
-fn changes_of_one_iteration_share_a_delta() {
-    let (mut fx, disk) = fixture();
+fn delta_is_pending_until_durable() {
+    let ((mut fx, _disk), token) = (fixture(), contract::token_of(KEY));
     write_pages(&mut fx, 1);
-    (2..50).for_each(|number| fx.set(KEY, &page(number)));
-    assert_eq!(fx.store.pending_position(contract::token_of(KEY), KEY), Some(fx.store.appended()));
+    fx.set(KEY, &page(2));
+    assert_eq!(fx.store.pending_position(token, KEY), Some(fx.store.appended()));
     fx.commit();
-    assert_eq!(fx.stats().delta_count, 2);
-    assert_eq!(fx.crash(&disk).read(KEY), Ok(Some(page(49))));
+    assert_eq!(fx.store.pending_position(token, KEY), None);
 }
 
 #[test]
 fn image_ends_a_long_or_old_chain() {
     let (mut fx, _) = Fixture::with_options(1, file_options(4 << 20, 1 << 20));
-    for number in 0..400 {
+    for number in 0..3_000 {
         fx.set(KEY, &page(number));
-        fx.commit();
-        assert!(fx.store.dirty.links().count() < 200);
+        fx.tick();
+        assert!(fx.store.dirty.shares().map(|it| it.bytes).sum::<u64>() < 100_000);
     }
     let (mut fx, _) = fixture();
     write_pages(&mut fx, 1);
@@ -84,16 +97,19 @@ fn image_ends_a_long_or_old_chain() {
 fn dirty_records_stay_within_their_budget() {
     let (mut fx, disk) = Fixture::with_options(1, file_options(4 << 20, 1 << 20));
     for round in 0..2 {
-        (0..200).for_each(|number| fx.set(&key(number), &page(round)));
+        (0..300).for_each(|number| fx.set(&key(number), &page(round)));
     }
-    assert!((100_000..=1 << 17).contains(&fx.stats().dirty_bytes));
+    assert!((400_000..=1 << 19).contains(&fx.stats().dirty_bytes));
+    (300..800).for_each(|number| fx.set(&key(number), &page(1)));
+    fx.run_by_deadlines(&disk);
+    assert!(fx.stats().dirty_bytes + fx.stats().cache_bytes <= 1 << 20, "both share the cache");
     fx.store.set_memory_limit(Some(1 << 19), Eviction::Refuse);
     fx.run_by_deadlines(&disk);
     assert!(fx.stats().dirty_bytes <= 1 << 16);
     fx.store.close();
     let mut fx = fx.crash(&disk);
     assert!(fx.recovered.has_checkpoint && fx.stats().dirty_bytes == 0);
-    fx.assert_contents(&(0..200).map(|number| (key(number), page(1))).collect());
+    fx.assert_contents(&(0..800).map(|number| (key(number), page(1))).collect());
 }
 
 #[test]
@@ -101,7 +117,7 @@ fn damaged_chain_is_an_error() {
     for damaged in 0..3 {
         let (mut fx, disk) = fixture();
         write_pages(&mut fx, 2);
-        let deltas = fx.store.dirty.links().map(|it| (it.location.file, it.location.offset.into()));
+        let deltas = delta_locations(&mut fx);
         let (file, offset) = [fx.location_of(KEY)].into_iter().chain(deltas).nth(damaged).unwrap();
         fx.roll();
         fx.set(b"later", b"");
@@ -136,7 +152,7 @@ fn copied_delta_is_not_a_value() {
 fn lost_delta_leaves_no_wrong_value() {
     let (mut fx, disk) = fixture();
     write_pages(&mut fx, 1);
-    let lost = fx.store.dirty.links().next().unwrap().location;
+    let (file, offset) = delta_locations(&mut fx)[0];
     let mut value = page(1);
     for at in 0..3 {
         value[at] ^= 1;
@@ -144,7 +160,7 @@ fn lost_delta_leaves_no_wrong_value() {
         fx.commit();
     }
     // The segment has no table of contents yet, so recovery does not learn of the delta.
-    disk.flip_bit(lost.file, u64::from(lost.offset) + 20, 0);
+    disk.flip_bit(file, offset + 20, 0);
     assert!(fx.crash(&disk).read(KEY).is_err());
 }
 
@@ -205,7 +221,7 @@ fn snapshot_finds_the_version_at_its_cut() {
         set(&mut fx.store, KEY, &page(number), timestamp);
     }
     fx.commit();
-    assert_eq!(fx.stats().delta_count, 3);
+    assert_eq!(fx.stats().delta_count, 4);
     let options = contract::options(Tombstones::Drop);
     let (copy, mut found) = (ShardCopy { disk, setup: fx.config.clone(), options }, Vec::new());
     let mut visit = |it: &Mutation<'_>| found.extend(it.value.map(<[u8]>::to_vec));
