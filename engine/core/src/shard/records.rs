@@ -147,14 +147,25 @@ impl Store {
                 Ok(replaced)
             }
             Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
-            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
-                if role == Role::Consumer =>
-            {
-                let (replaced, batch) = (self.contains(key)?, [(token, mutation)]);
-                self.commit(&batch, role).map(|()| replaced)
-            }
-            Err(error) => Err(self.on_store_error(error)),
+            Err(error) => self.on_rejected(key, &mutation, role, error),
         }
+    }
+
+    /// Handles a rejected write. That of a consumer may use the reserves.
+    #[cold]
+    fn on_rejected(
+        &mut self,
+        key: Key<'_>,
+        mutation: &Mutation<'_>,
+        role: Role,
+        error: StoreError,
+    ) -> Result<bool> {
+        let is_full = matches!(error, StoreError::OutOfMemory { .. } | StoreError::DiskFull);
+        if is_full && role == Role::Consumer {
+            let (replaced, batch) = (self.contains(key)?, [(key.token, *mutation)]);
+            return self.commit(&batch, role).map(|()| replaced);
+        }
+        Err(self.on_store_error(error))
     }
 
     /// Converts the store's rejection of a write into the caller's error.

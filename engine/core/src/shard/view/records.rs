@@ -140,6 +140,15 @@ impl View {
     /// Assigns a version to a mutation and applies it.
     #[inline]
     pub(crate) fn apply(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        if self.overlay.is_some() || self.changed_keys.records_new_keys() {
+            return self.apply_indirectly(token, mutation);
+        }
+        self.source.store().apply(token, mutation, self.role)
+    }
+
+    /// The general case of [`Self::apply`], which is kept out of the code of plain writes.
+    #[inline(never)]
+    fn apply_indirectly(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
         self.report_if_new(token, &mutation)?;
         if self.overlay.is_some() {
             return self.write_overlay(token, mutation);
@@ -267,7 +276,7 @@ impl View {
         self.write_record(key, ValueType::String, value, expires_at)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write_record(
         &mut self,
         key: Key<'_>,
