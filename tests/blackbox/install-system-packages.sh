@@ -18,6 +18,8 @@ debian=(golang-github-gomodule-redigo-dev golang-go php-cli php-redis python3-ve
 debian+=(haproxy php-illuminate-queue php-illuminate-redis redis-server redis-tools)
 # Fault injection.
 debian+=(e2fsprogs iproute2 libfaketime mount util-linux)
+# Instruction counts.
+debian+=(valgrind)
 # The files in engine/dist.
 debian+=(binutils buildah curl openssl procps systemd)
 conda=(actionlint=1.7.12 docker-compose=5.5.1 rclone=1.73.3 seaweedfs=4.18 typos=1.47.0 valkey-server=9.1)
@@ -26,7 +28,7 @@ command -v chromium >/dev/null || debian+=(chromium)
 command -v runc >/dev/null || debian+=(runc)
 command -v npm >/dev/null || conda+=(nodejs=22)
 if [ "$1" = nightly ]; then
-    debian+=(debian-archive-keyring debootstrap git jq tcl valgrind)
+    debian+=(debian-archive-keyring debootstrap git jq tcl)
     conda+=(cargo-deny=0.19.0)
 fi
 

@@ -43,6 +43,8 @@ SUITES = [
           needs=["weed", "rclone", "redis-cli", "curl"], isolated=True),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
           ["--check"]),
+    Suite("full", "instructions", "the instructions and logged bytes of commands, against a baseline", "instructions.sh",
+          needs=["valgrind"]),
     Suite("full", "bench-short", "the list of the measurement scripts, and one of them", "bench_scripts.py", ["--only slots"]),
 
     Suite("nightly", "guarantees-all", "each promise of GUARANTEES.md, in all variants", "guarantees",
