@@ -13,7 +13,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 25] = [
+const DYNAMIC_OPTIONS: [&str; 26] = [
     "cache",
     "client_timeout",
     "cluster_secret",
@@ -37,6 +37,7 @@ const DYNAMIC_OPTIONS: [&str; 25] = [
     "script_timeout",
     "slowlog_len",
     "slowlog_threshold",
+    "stream_node_entries",
     "trace_sample",
     "trusted_keys",
 ];

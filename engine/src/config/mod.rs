@@ -150,6 +150,8 @@ pub struct Config {
     pub script_timeout: Duration,
     /// CPU time from which a script can be killed.
     pub script_kill_threshold: Duration,
+    /// The most entries that trimming a stream with `~` removes or keeps as a unit.
+    pub stream_node_entries: u64,
     /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
     /// The keyspace events that this node's clients can subscribe to.
@@ -256,6 +258,7 @@ impl Default for Config {
             request_memory: None,
             script_timeout: Duration::ZERO,
             script_kill_threshold: Duration::ZERO,
+            stream_node_entries: 0,
             change_log: None,
             keyspace_events: EventFlags::default(),
             has_shared_reads: false,
@@ -310,6 +313,7 @@ impl Config {
         RequestLimits {
             bytes,
             script_time: self.script_timeout,
+            stream_node_len: self.stream_node_entries.clamp(1, u32::MAX.into()),
             working: WorkingLimits::new(bytes, core_count),
         }
     }

@@ -168,6 +168,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "CPU time after which a script is rolled back; other keys are served meanwhile";
     CPU "script_kill_threshold": "TIME" = "0s", script_kill_threshold: TIME,
         "SCRIPT KILL and FUNCTION KILL spare the scripts that have used less CPU time";
+    CPU "stream_node_entries": "N" = "100", stream_node_entries: Number(1, 1_000_000),
+        "trimming a stream with `~` removes this many entries at a time, or about 4KiB if that is less";
     Memory "change_log": "SIZE|off" = "off", change_log: Or("off", Size(64 << 10, 16 << 30)),
         "buffer of recent changes, for the change stream of the API";
     Network "keyspace_events": "FLAGS|off" = "off",

@@ -309,8 +309,7 @@ fn collections_survive_export_and_import() {
     }
     client.cmd_ok("XGROUP CREATE x g 0");
     client.cmd("XREADGROUP GROUP g c COUNT 150 STREAMS x >");
-    assert_eq!(client.cmd_text("XTRIM x MAXLEN ~ 450"), "100");
-    assert_eq!(client.cmd_text("XTRIM x MAXLEN ~ 9 LIMIT 7"), "7");
+    assert_eq!(client.cmd_text("XTRIM x MAXLEN 493"), "107");
     assert_eq!(client.cmd_text("EXPIRE l 9999"), "1");
     let reads = "LRANGE l 0 -1; PEXPIRETIME l; SMEMBERS s; ZRANGE z 0 -1 WITHSCORES; XINFO STREAM x FULL COUNT 0";
     let read = |client: &mut Client| client.pipeline(reads.split("; ").map(str::to_owned));

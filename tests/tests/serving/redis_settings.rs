@@ -1,6 +1,6 @@
 //! Settings and `INFO` fields that have their names from Redis.
 
-use gridkv_tests::checks::{check_scripts_without_replicas, wait_for_blocked};
+use gridkv_tests::checks::{check_replies, check_scripts_without_replicas, wait_for_blocked};
 use gridkv_tests::client::{encode_line, error_text, report_field};
 use gridkv_tests::node::Node;
 
@@ -48,6 +48,20 @@ fn full_tracking_table_invalidates_all_keys() {
     admin.cmd_ok("CONFIG SET tracking-table-max-keys 1");
     assert_eq!(client.reply_text(), "invalidate -");
     assert_eq!(report_field::<u64>(&admin.cmd_text("INFO stats"), "tracking_total_keys"), 0);
+}
+
+#[test]
+fn approximate_trimming_removes_whole_nodes() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.pipeline((0..600).map(|_| "XADD small * f v".to_owned()));
+    client.pipeline((0..20).map(|number| format!("XADD large * f {number:05000}")));
+    check_replies(
+        &mut client,
+        "XTRIM small MAXLEN ~ 450 => 100; XTRIM small MAXLEN ~ 0 LIMIT 99 => 0; \
+         XTRIM large MAXLEN ~ 7 => 13; CONFIG SET stream-node-max-entries 2 => OK; \
+         XTRIM small MAXLEN ~ 0 LIMIT 7 => 6; XTRIM small MAXLEN ~ 0 => 200",
+    );
 }
 
 #[test]

@@ -68,6 +68,8 @@ pub struct RequestLimits {
     pub bytes: usize,
     /// The CPU time of a script.
     pub script_time: Duration,
+    /// The most entries that approximate trimming of a stream treats as a unit. It is at least 1.
+    pub stream_node_len: u64,
     /// The memory that it shares with other requests. A lack of that only makes it wait.
     pub working: WorkingLimits,
 }
@@ -77,6 +79,7 @@ impl RequestLimits {
     pub const DEFAULT: Self = Self {
         bytes: 1 << 30,
         script_time: Duration::from_secs(5),
+        stream_node_len: 100,
         working: WorkingLimits::new(1 << 30, 1),
     };
     /// The lower bound of [`RequestLimits::value_bytes_max`].

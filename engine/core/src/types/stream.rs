@@ -111,6 +111,11 @@ impl Stream<'_, '_> {
         self.0.len(ENTRIES)
     }
 
+    /// Returns the size of the stream, with its groups, per entry. It is at least 1.
+    pub(crate) fn mean_entry_bytes(&self) -> u64 {
+        (self.0.bytes() / self.len().max(1)).max(1)
+    }
+
     pub(crate) fn state(&self) -> Result<StreamState> {
         if !self.exists() {
             return Ok(StreamState::default());

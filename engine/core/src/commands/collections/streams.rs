@@ -5,11 +5,11 @@ use super::*;
 use crate::exec::KeyCall;
 use crate::types::{EntryFields, Stream, StreamId, span, window};
 
-/// Approximate trimming removes a multiple of this many entries, so that most appends to a capped
-/// stream change only its last page.
-const TRIM_STEP: u64 = 100;
-/// The default `LIMIT` of approximate trimming.
-const TRIM_COUNT_MAX: u64 = 10_000;
+/// Approximate trimming removes whole *nodes*, as in Valkey, so that most appends to a capped stream change
+/// only its last page. Here a node is only a number of entries, which on average fit into this size.
+const NODE_BYTES: u64 = 4096;
+/// The default `LIMIT` of approximate trimming, in nodes with the maximum number of entries.
+const TRIMMED_NODES_MAX: u64 = 100;
 
 /// Parses `millis[-sequence]`.
 fn parse_id_or(arg: &[u8], default_sequence: u64) -> Result<StreamId> {
@@ -150,19 +150,24 @@ impl TrimOptions {
     }
 
     /// Trims the stream and returns the number of removed entries.
-    fn apply(&self, stream: &mut Stream<'_, '_>) -> Result<u64> {
+    fn apply(&self, stream: &mut Stream<'_, '_>, node_len_max: u64) -> Result<u64> {
         let (mut count, end) = match self.threshold {
             None => return Ok(0),
             Some(Threshold::Length(len)) => (stream.len().saturating_sub(len), stream.len()),
             Some(Threshold::Id(id)) => stream.ranks(id..=id).map(|it| (it.start, it.start))?,
         };
-        let limit = self.limit.map_or(TRIM_COUNT_MAX, or_unlimited);
         let references = self.references.unwrap_or_default();
-        if self.is_approximate && (count < stream.len() || count > limit) {
-            let step = if references == References::Keep { TRIM_STEP } else { 1 };
-            // Valkey removes whole nodes, which begin at multiples of the step among all added entries.
+        if self.is_approximate {
+            count = count.min(self.limit.map_or(TRIMMED_NODES_MAX * node_len_max, or_unlimited));
+        }
+        if self.is_approximate
+            && (1..stream.len()).contains(&count)
+            && references == References::Keep
+        {
+            let node_len = (NODE_BYTES / stream.mean_entry_bytes()).clamp(1, node_len_max);
+            // Nodes begin at multiples of their length among all added entries.
             let removed_count = stream.state()?.added_count.saturating_sub(stream.len());
-            count = limit.min(count.saturating_sub((removed_count + count) % step));
+            count = count.saturating_sub((removed_count + count) % node_len);
         }
         references.trim(stream, count, end)
     }
@@ -191,6 +196,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
         .filter(|it| !it.is_empty() && it.len().is_multiple_of(2))
         .ok_or_else(arity)?;
     ensure(highest > StreamId::MIN, "The ID specified in XADD must be greater than 0-0")?;
+    let node_len_max = call.view.budget().limits().get().stream_node_len;
     Stream::update(call.view, call.key, |stream| {
         if options.requires_stream && !stream.exists() {
             call.reply.null();
@@ -204,7 +210,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
         )?;
         stream.append(id, fields)?;
         write_id(&mut call.reply, id);
-        options.apply(stream).map(drop)
+        options.apply(stream, node_len_max).map(drop)
     })
 }
 
@@ -213,7 +219,10 @@ pub(crate) fn trim(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, rest) = TrimOptions::parse(&call.args[2..])?;
     ensure(rest.is_empty() && !options.requires_stream, "syntax error")?;
     options.check_limit()?;
-    Stream::update(call.view, call.key, |it| options.apply(it)).map(|it| call.reply.count(it))
+    let node_len_max = call.view.budget().limits().get().stream_node_len;
+    let count = Stream::update(call.view, call.key, |it| options.apply(it, node_len_max))?;
+    call.reply.count(count);
+    Ok(())
 }
 
 /// `XLEN key`

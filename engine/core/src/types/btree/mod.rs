@@ -132,6 +132,12 @@ impl Collection<'_> {
         self.size(tree) + if tree == 0 { self.size(HEAD) + self.size(TAIL) } else { 0 }
     }
 
+    /// Returns the size of all nodes in bytes, without the pending changes of pages.
+    pub(crate) fn bytes(&self) -> u64 {
+        let parts = (0..pager::PART_COUNT).filter(|part| self.size(*part) > 0);
+        self.pager.paging.bytes + parts.map(|it| self.pager[it].bytes().len() as u64).sum::<u64>()
+    }
+
     /// Returns the value of `key`.
     pub fn get(&mut self, tree: usize, key: &[u8]) -> Result<Option<&[u8]>> {
         self.seek_key(tree, key)?.then(|| self.field(self.position(), |it| it.value)).transpose()

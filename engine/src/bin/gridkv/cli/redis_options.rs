@@ -1,7 +1,7 @@
 //! Hints for operators who pass Redis or Valkey flags, or a `redis.conf`.
 
 /// Redis options and their GridKV equivalents.
-const EQUIVALENTS: [(&str, &str); 31] = [
+const EQUIVALENTS: [(&str, &str); 32] = [
     ("aclfile", "--acl-file FILE"),
     ("appendfsync", "--durability commit|interval:1s|none"),
     ("appendonly", "--storage file|memory"),
@@ -26,6 +26,7 @@ const EQUIVALENTS: [(&str, &str); 31] = [
     ("requirepass", "--password TEXT"),
     ("save", "--snapshot-every TIME"),
     ("slowlog-log-slower-than", "--slowlog-threshold TIME"),
+    ("stream-node-max-entries", "--stream-node-entries N"),
     ("timeout", "--client-timeout TIME"),
     ("tls-ca-cert-file", "--tls-ca FILE"),
     ("tls-cert-file", "--tls-cert FILE"),
