@@ -40,7 +40,7 @@ LAYERS = {
     "pager": r"btree::(pager|open)|view::pages",
     "tree": r"gridkv_core::types",
     "transaction": r"write_set|transaction|exec::(scope|requests)",
-    "copies": r"mem(cpy|move|set|cmp)|bcmp|alloc|mi_",
+    "copies": r"memcpy|memmove|memset|memcmp|bcmp|alloc|mi_",
     "front": r"",
 }
 pick = random.randrange
