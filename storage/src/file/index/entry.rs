@@ -73,7 +73,7 @@ const _: () = assert!(FILE_SHIFT + FILE_BITS == u64::BITS);
 const _: () = assert!(SEGMENT_BYTES_MAX <= (GRANULE_MASK as usize + 1) * GRANULE_BYTES);
 
 /// Identifies a key in the index. Two given keys collide with probability 2^-92.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct KeyId {
     /// Position of the key's token in the shard.
     pub(crate) position: u64,

@@ -23,6 +23,7 @@
 mod checkpoint;
 mod deltas;
 pub(crate) mod inventory;
+mod listed_deltas;
 pub(crate) mod read_ahead;
 mod replay;
 mod rollback;

@@ -11,6 +11,7 @@ use gridkv_cluster::Version;
 
 use super::deltas::Carriers;
 use super::inventory::{Expected, SegmentInfo, read, read_error};
+use super::listed_deltas::ListedDeltas;
 use super::read_ahead::ReadAhead;
 use super::scan::{Scan, scan};
 use super::{RecoveryOptions, RecoveryReport, entry_meta, read_toc_bytes, toc_range};
@@ -51,9 +52,7 @@ pub(super) struct Recovery<'a, D> {
     is_truncated: bool,
     /// Records that are not in the index yet.
     batch: LoadBatch,
-    /// The deltas that no record in the index supersedes, and their number after the last merge.
-    deltas: Vec<(KeyId, RecordMeta)>,
-    merged_delta_count: usize,
+    deltas: ListedDeltas,
     carriers: Carriers,
     /// The current pass, from 0. Only the first has effects other than on the index.
     pass: u32,
@@ -76,8 +75,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             durable_ends: BTreeMap::new(),
             is_truncated: false,
             batch: LoadBatch::with_capacity(0),
-            deltas: Vec::new(),
-            merged_delta_count: 0,
+            deltas: ListedDeltas::default(),
             pass: 0,
             pass_count: 1,
         }
@@ -157,10 +155,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
             self.log_progress(done);
         }
         self.merge_batch();
-        self.drop_cleared_deltas();
-        self.store.recover_deltas(std::mem::take(&mut self.deltas), &self.carriers)?;
+        let deltas = self.take_uncleared_deltas();
+        self.store.recover_deltas(deltas, &self.carriers)?;
         self.store.dirty.clear(self.cleared);
-        self.merged_delta_count = 0;
         self.prune_index();
         Ok(())
     }
@@ -352,12 +349,15 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 self.carriers.add(segment.file, entry.version);
             }
             match self.replay_entry(segment.file, segment.id, &entry) {
-                Some(delta) if entry.kind == Kind::Delta => self.deltas.push(delta),
-                Some((key_id, meta)) => self.batch.add(key_id, &meta),
+                Some((key_id, meta)) if entry.kind == Kind::Delta => self.deltas.add(key_id, meta),
+                Some((key_id, meta)) => {
+                    self.deltas.supersede(key_id, meta.version);
+                    self.batch.add(key_id, &meta);
+                }
                 None => {}
             }
         }
-        if self.batch.len() + self.deltas.len() - self.merged_delta_count >= BATCH_LEN_MAX {
+        if self.batch.len() >= BATCH_LEN_MAX {
             self.merge_batch();
         }
         if self.pass > 0 {
@@ -494,20 +494,21 @@ impl<'a, D: Disk> Recovery<'a, D> {
         });
         store.index = index;
         assert_eq!(self.batch.len(), 0, "the merge drains the batch");
-        self.deltas.retain(|(key_id, it)| {
-            store.index.find(*key_id).is_none_or(|newest| newest.version < it.version)
+        self.deltas.retain(|key_id, it| {
+            store.index.find(key_id).is_none_or(|newest| newest.version < it.version)
         });
-        self.merged_delta_count = self.deltas.len();
     }
 
-    /// Drops the chains that a clear has ended. Compaction may have removed parts of them. That of a
-    /// hidden record may continue with attached deltas.
-    fn drop_cleared_deltas(&mut self) {
+    /// Returns the deltas, without the chains that a clear has ended. Compaction may have removed parts of
+    /// those. The chain of a hidden record may continue with attached deltas.
+    fn take_uncleared_deltas(&mut self) -> Vec<(KeyId, RecordMeta)> {
+        let mut deltas = self.deltas.take();
         if self.cleared > Version::ZERO {
-            let later = self.deltas.iter().filter(|(_, it)| it.version > self.cleared);
+            let later = deltas.iter().filter(|(_, it)| it.version > self.cleared);
             let surviving: BTreeSet<KeyId> = later.map(|it| it.0).collect();
-            self.deltas.retain(|it| surviving.contains(&it.0) || it.1.is_hidden);
+            deltas.retain(|it| surviving.contains(&it.0) || it.1.is_hidden);
         }
+        deltas
     }
 
     /// Removes the entries that a clear has ended, and those that the last run was free to reclaim.
