@@ -128,6 +128,8 @@ struct Job {
     is_urgent: bool,
     /// True if some bytes were unreadable, which may have held a needed record.
     has_skipped: bool,
+    /// When the dead data was last measured.
+    measured_at: Instant,
     stage: Stage,
 }
 
@@ -253,6 +255,11 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true if another step may follow in this event loop iteration.
     fn step_compaction(&mut self, job: &mut Job) -> bool {
+        // Clients can fill many segments during one job, so it may become urgent, or have to throttle them.
+        if self.log.now() >= job.measured_at + PICK_INTERVAL {
+            job.measured_at = self.log.now();
+            job.is_urgent |= self.pick_segment().is_some_and(|next| next.is_urgent);
+        }
         match job.stage {
             _ if self.is_unsealed(job) => {
                 self.close_segment(job);
@@ -409,6 +416,7 @@ impl<D: Disk> FileStorage<D> {
             offset: DATA_START,
             is_urgent: true,
             has_skipped: false,
+            measured_at: self.log.now(),
             stage,
         }
     }

@@ -3,11 +3,15 @@
 use std::collections::VecDeque;
 use std::io;
 
-use super::{ActiveSegment, FileMeta, FileState, Purpose, Wal};
+use super::{ActiveSegment, COMMIT_BYTES_MAX, FileMeta, FileState, Purpose, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
 use crate::file::format::toc::TocBuilder;
 use crate::file::format::{SegmentId, TocEntry, size_u32, toc_bytes};
+
+/// While other segments wait, chunks are joined into writes of this size. The entry of a small record is
+/// almost as long as the record, so smaller writes would never catch up with the commits.
+const CATCH_UP_BYTES: usize = 2 * COMMIT_BYTES_MAX;
 
 /// A segment that is being sealed.
 pub(super) struct SealJob {
@@ -99,6 +103,7 @@ impl<D: Disk> Wal<D> {
 
     /// Writes the next chunk of the table of contents of a segment whose records are durable.
     pub(super) fn write_toc(&mut self) {
+        let is_behind = self.sealing.len() > 1;
         let Some(job) = self.sealing.front_mut() else { return };
         if job.is_writing || job.last_commit > self.durable {
             return;
@@ -111,7 +116,13 @@ impl<D: Disk> Wal<D> {
             job.stage = SealStage::Writing { chunks, offset };
         }
         let SealStage::Writing { chunks, offset } = &mut job.stage else { return };
-        let buffer = chunks.pop_front().expect("a segment that is being sealed has a chunk left");
+        let mut buffer = chunks.pop_front().expect("a segment that is being sealed has a chunk left");
+        while is_behind
+            && buffer.len() < CATCH_UP_BYTES
+            && let Some(chunk) = chunks.pop_front()
+        {
+            buffer.extend_from_slice(&chunk);
+        }
         let (file, at) = (job.file, *offset);
         *offset += buffer.len() as u64;
         job.is_writing = true;
