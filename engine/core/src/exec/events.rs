@@ -176,8 +176,9 @@ impl<'a> EventEncoder<'a> {
 
     fn emit(&mut self, class: u8, name: &str, key: &[u8]) {
         // A moved key exists under its new name before the event of its old name.
-        let is_first = |new: &mut &[u8]| *new == key || name.ends_with("_from");
-        if let Some(key) = self.created.pop_front_if(is_first) {
+        let is_first = |new: &&[u8]| *new == key || name.ends_with("_from");
+        if let Some(key) = self.created.front().copied().filter(is_first) {
+            self.created.pop_front();
             Event { class: b'n', name: b"new", key }.encode(&mut self.entries);
         }
         Event { class, name: name.as_bytes(), key }.encode(&mut self.entries);

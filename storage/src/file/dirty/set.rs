@@ -217,11 +217,13 @@ impl DirtySet {
 
     /// Removes the shares of a file, and returns their bytes. Visits all records.
     pub(super) fn remove_shares(&mut self, file: FileId) -> u64 {
-        let bytes = self.shares().filter(|it| it.file == file).map(|it| it.bytes).sum();
-        for record in self.records.values_mut() {
-            record.shares.retain(|it| it.file != file);
-        }
-        bytes
+        let remove = |record: &mut Box<Dirty>| -> u64 {
+            let shares = &mut record.shares;
+            let bytes = shares.iter().filter(|it| it.file == file).map(|it| it.bytes).sum();
+            shares.retain(|it| it.file != file);
+            bytes
+        };
+        self.records.values_mut().map(remove).sum()
     }
 
     pub(in crate::file) fn len(&self) -> usize {

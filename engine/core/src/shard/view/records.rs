@@ -266,7 +266,7 @@ impl View {
 
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
     /// the past.
-    #[inline]
+    #[inline(always)]
     pub fn write(
         &mut self,
         key: Key<'_>,

@@ -326,18 +326,13 @@ impl Node {
             prefix_of(index, offset(*end))
         };
         let mut low = 1 + starts.partition_point(|end| prefix_after(end) < prefix);
-        let mut high = low;
+        let after = low;
         if low == 1 && first == 0 && prefix_of(0, 0) >= prefix {
             low = 0;
         }
         // Few keys have equal prefixes, or else all do.
-        for end in starts[high - 1..].iter().take(2) {
-            if prefix_after(end) > prefix {
-                return low..high;
-            }
-            high += 1;
-        }
-        low..ends.len()
+        let equal_count = starts[after - 1..].iter().take(2).position(|it| prefix_after(it) > prefix);
+        low..equal_count.map_or(ends.len(), |count| after + count)
     }
 
     /// A damaged cell has the prefix 0.

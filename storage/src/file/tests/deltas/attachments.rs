@@ -125,7 +125,7 @@ fn rollback_undoes_attachments() {
 fn snapshot_omits_attachments_after_its_cut() {
     let (fx, disk) = edited();
     let options = contract::options(Tombstones::Drop);
-    let (copy, mut found) = (ShardCopy { disk, setup: fx.config.clone(), options }, Vec::new());
+    let (copy, mut found) = (ShardCopy { disk, setup: fx.config, options }, Vec::new());
     let mut visit = |it: &Mutation<'_>| found.extend(it.value.map(<[u8]>::to_vec));
     let window = RestoreWindow::up_to(contract::version(399).timestamp);
     read_copies(&[copy], window, &mut visit).unwrap();
