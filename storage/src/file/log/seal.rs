@@ -116,7 +116,8 @@ impl<D: Disk> Wal<D> {
             job.stage = SealStage::Writing { chunks, offset };
         }
         let SealStage::Writing { chunks, offset } = &mut job.stage else { return };
-        let mut buffer = chunks.pop_front().expect("a segment that is being sealed has a chunk left");
+        let mut buffer =
+            chunks.pop_front().expect("a segment that is being sealed has a chunk left");
         while is_behind
             && buffer.len() < CATCH_UP_BYTES
             && let Some(chunk) = chunks.pop_front()

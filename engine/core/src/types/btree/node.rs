@@ -331,7 +331,8 @@ impl Node {
             low = 0;
         }
         // Few keys have equal prefixes, or else all do.
-        let equal_count = starts[after - 1..].iter().take(2).position(|it| prefix_after(it) > prefix);
+        let equal_count =
+            starts[after - 1..].iter().take(2).position(|it| prefix_after(it) > prefix);
         low..equal_count.map_or(ends.len(), |count| after + count)
     }
 
