@@ -46,6 +46,15 @@ fn main_ports_list_and_kill_on_all_members() {
         assert_eq!(listed(client, &format!("ID {} {}", ids[0], ids[2])), "m0 m2");
     }
     let [operator, second, third] = &mut clients[..] else { unreachable!() };
+    assert_eq!(listed(operator, &format!("ID {} ID {}", ids[0], ids[2])), "m0 m2");
+    second.cmd_ok("MULTI");
+    assert_eq!(listed(operator, "FLAGS x DB 0"), "m1");
+    second.cmd_ok("DISCARD");
+    operator.send(&["CLIENT", "KILL", "LIB-NAME", ""]);
+    assert_eq!(operator.reply_text(), "0");
+    for filter in ["IDLE 0", "MAXAGE 0", "NOT-IDLE 1", "NOT-FLAGS Q", "NOT-DB 16", "NOT-DB x"] {
+        operator.assert_error(&format!("CLIENT KILL {filter}"), "ERR");
+    }
     third.cmd("SUBSCRIBE c");
     assert_eq!(listed(operator, "TYPE pubsub"), "m2");
 

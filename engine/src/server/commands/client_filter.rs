@@ -1,5 +1,8 @@
 //! The filters of `CLIENT LIST` and `CLIENT KILL`. They test the line that describes a client.
 
+use std::collections::BTreeSet;
+
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::exec::{integer, is_keyword, text};
 use gridkv_core::resp::failure::Failure;
 
@@ -7,7 +10,11 @@ use super::Result;
 use crate::api::handle::Handle;
 
 /// The filters that compare a field with their argument. Each field has the name of its filter.
-const FIELDS: [&str; 7] = ["addr", "laddr", "user", "name", "lib-name", "lib-ver", "db"];
+const FIELDS: [&str; 6] = ["addr", "laddr", "user", "name", "lib-name", "lib-ver"];
+/// The filters that cannot be negated.
+const POSITIVE_FILTERS: [&str; 3] = ["skipme", "maxage", "idle"];
+/// The client flags of Valkey. Some never occur here.
+const FLAGS: &str = "OSMPxbtRBdcuAUreTiIN";
 /// The client types of Valkey. Only the first two exist here.
 const TYPES: [&str; 6] = ["normal", "pubsub", "master", "primary", "replica", "slave"];
 /// More conditions would repeat a filter. Each is tested for every client.
@@ -17,8 +24,7 @@ const CONDITION_COUNT_MAX: usize = 32;
 enum Condition {
     Equals(&'static str, String),
     AtLeast(&'static str, u64),
-    /// The IDs are sorted.
-    HasId(Vec<u64>),
+    HasId(BTreeSet<u64>),
     HasFlags(String),
     HasType(&'static str),
 }
@@ -31,9 +37,10 @@ impl Condition {
         };
         let number = |name| field(name).parse().unwrap_or(0);
         match self {
-            Self::Equals(name, value) => field(name) == value,
+            // An empty field has not been set.
+            Self::Equals(name, value) => !value.is_empty() && field(name) == value,
             Self::AtLeast(name, seconds) => number(name) >= *seconds,
-            Self::HasId(ids) => ids.binary_search(&number("id")).is_ok(),
+            Self::HasId(ids) => ids.contains(&number("id")),
             Self::HasFlags(flags) => flags.chars().all(|it| field("flags").contains(it)),
             Self::HasType(name) => *name == TYPES[usize::from(field("flags").contains('P'))],
         }
@@ -64,15 +71,15 @@ impl ClientFilter {
         let mut filter = Self { conditions: Vec::new(), skipped };
         while let [name, values @ ..] = args {
             let name = text(name).to_ascii_lowercase();
-            let (name, expected) =
-                name.strip_prefix("not-").map_or((&*name, true), |it| (it, false));
+            let negated = name.strip_prefix("not-").filter(|it| !POSITIVE_FILTERS.contains(it));
+            let (name, expected) = negated.map_or((&*name, true), |it| (it, false));
             let id_count = values.iter().take_while(|it| integer(it).is_ok()).count();
             let count = if name == "id" { id_count.max(1) } else { 1 };
             let (values, rest) = values.split_at_checked(count).ok_or(Failure::Syntax)?;
             match name {
                 "skipme" if is_keyword(&values[0], "yes") => filter.skipped = Some(caller),
                 "skipme" if is_keyword(&values[0], "no") => filter.skipped = None,
-                _ => filter.conditions.push((parse_condition(handle, name, values)?, expected)),
+                _ => filter.add(parse_condition(handle, name, values)?, expected),
             }
             if filter.conditions.len() > CONDITION_COUNT_MAX {
                 return Err(Failure::Syntax);
@@ -80,6 +87,16 @@ impl ClientFilter {
             args = rest;
         }
         Ok(filter)
+    }
+
+    /// Adds a condition. A repeated `ID` extends the earlier list.
+    fn add(&mut self, condition: Condition, expected: bool) {
+        for (earlier, _) in self.conditions.iter_mut().filter(|it| it.1 == expected) {
+            if let (Condition::HasId(ids), Condition::HasId(more)) = (earlier, &condition) {
+                return ids.extend(more);
+            }
+        }
+        self.conditions.push((condition, expected));
     }
 
     /// Returns true if it selects the client with this ID and line of `CLIENT LIST`.
@@ -94,15 +111,15 @@ impl ClientFilter {
 
 fn parse_condition(handle: &Handle, name: &str, values: &[Vec<u8>]) -> Result<Condition> {
     let value = text(&values[0]);
-    let seconds = || u64::try_from(integer(&values[0])?).map_err(|_| Failure::Syntax);
+    let seconds = || {
+        let seconds = u64::try_from(integer(&values[0])?).ok().filter(|it| *it > 0);
+        seconds.ok_or_else(|| Failure::text(format!("ERR {name} should be greater than 0")))
+    };
     Ok(match name {
         "id" => {
             let parse = |id: &Vec<u8>| u64::try_from(integer(id).ok()?).ok().filter(|it| *it > 0);
-            let ids: Option<Vec<u64>> = values.iter().map(parse).collect();
-            let mut ids =
-                ids.ok_or_else(|| Failure::text("ERR client-id should be greater than 0"))?;
-            ids.sort_unstable();
-            Condition::HasId(ids)
+            let invalid = || Failure::text("ERR client-id should be greater than 0");
+            Condition::HasId(values.iter().map(parse).collect::<Option<_>>().ok_or_else(invalid)?)
         }
         "type" => {
             let known = TYPES.into_iter().find(|it| it.eq_ignore_ascii_case(&value));
@@ -114,7 +131,14 @@ fn parse_condition(handle: &Handle, name: &str, values: &[Vec<u8>]) -> Result<Co
         }
         "maxage" => Condition::AtLeast("age", seconds()?),
         "idle" => Condition::AtLeast("idle", seconds()?),
-        "flags" if value.len() <= 26 => Condition::HasFlags(value),
+        "flags" if value.len() > FLAGS.len() || !value.chars().all(|it| FLAGS.contains(it)) => {
+            return Err(Failure::text("ERR Unknown flags found in the provided filter"));
+        }
+        "flags" => Condition::HasFlags(value),
+        "db" if Database::new(integer(&values[0])?).is_none() => {
+            return Err(Failure::text("ERR DB number should be between 0 and 15"));
+        }
+        "db" => Condition::Equals("db", value),
         _ => {
             let field = FIELDS.into_iter().find(|it| *it == name);
             Condition::Equals(field.ok_or(Failure::Syntax)?, value)

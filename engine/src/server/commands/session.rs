@@ -217,6 +217,7 @@ pub(super) fn describe_client(
     let [sub, psub, ssub] = client.subscription_counts;
     let mut flags = String::new();
     flags.extend(client.is_monitor.then_some('O'));
+    flags.extend(client.multi.is_some().then_some('x'));
     flags.extend(client.is_blocked.then_some('b'));
     flags.extend(client.no_evict.then_some('e'));
     flags.extend(client.no_touch.then_some('T'));
