@@ -21,8 +21,8 @@
 //!   is short.
 //! - CPU time: it processes a bounded number of records per event loop iteration.
 //! - Client writes have priority: compaction appends nothing while commits are queued. However,
-//!   once dead data exceeds 120% of the live data, clients may write only as much as compaction has
-//!   read, so space stays bounded under any load.
+//!   once dead data exceeds 120% of the live data, clients may write only less than compaction has
+//!   processed, so space stays bounded under any load.
 
 mod copy;
 mod salvage;
@@ -84,6 +84,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PREFETCH_COUNT: usize = 16;
 /// Bytes that clients may write before they are throttled.
 const CREDIT_BYTES: u64 = 1 << 20;
+/// What they may write afterwards, as a percentage of the bytes that compaction has processed. The rest
+/// covers its copies and the padding of commits.
+const CREDIT_PERCENT: usize = 75;
 
 /// The state of a store's compaction.
 #[derive(Default)]
@@ -384,7 +387,7 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.awaits_light_load =
             !is_load_light && dead_bytes * 100 > retained_sum * DEAD_PERCENT_LIGHT;
         let is_over_limit = dead_bytes > self.tolerated_dead_bytes(retained_sum);
-        // If compaction falls behind, clients may write only as much as it has read.
+        // If compaction falls behind, clients must write less than it processes.
         let is_lagging =
             dead_bytes > retained_sum * DEAD_PERCENT_MAX / 100 + SLACK_SEGMENTS_MAX * segment_bytes;
         self.log.set_credit(is_lagging.then_some(CREDIT_BYTES));
@@ -499,7 +502,6 @@ impl<D: Disk> FileStorage<D> {
             file.damage.is_salvaged = file.state == FileState::Damaged;
             return self.quarantine(job.file, job.offset, &reason);
         };
-        self.log.add_credit(bytes.len());
         let remaining = self.log.file(job.file).data_end as usize - job.offset;
         match CommitHeader::read(job.segment, &bytes).filter(|it| it.padded_len() <= remaining) {
             None => self.skip_commit_header(&mut job, bytes),
@@ -539,6 +541,7 @@ impl<D: Disk> FileStorage<D> {
                 let Some(header) = header.filter(|header| header.padded_len() <= rest.len()) else {
                     // Read the rest again, starting at this commit.
                     job.offset += next;
+                    self.log.add_credit(next * CREDIT_PERCENT / 100);
                     if bytes.capacity() <= BUFFER_BYTES_MAX {
                         self.compaction.buffer = bytes;
                     }

@@ -9,7 +9,7 @@ use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
 use crate::file::format::toc::TocBuilder;
 use crate::file::format::{SegmentId, TocEntry, size_u32, toc_bytes};
 
-/// While other segments wait, chunks are joined into writes of this size. The entry of a small record is
+/// While sealing is behind, chunks are joined into writes of this size. The entry of a small record is
 /// almost as long as the record, so smaller writes would never catch up with the commits.
 const CATCH_UP_BYTES: usize = 2 * COMMIT_BYTES_MAX;
 
@@ -103,11 +103,11 @@ impl<D: Disk> Wal<D> {
 
     /// Writes the next chunk of the table of contents of a segment whose records are durable.
     pub(super) fn write_toc(&mut self) {
-        let is_behind = self.sealing.len() > 1;
-        let Some(job) = self.sealing.front_mut() else { return };
-        if job.is_writing || job.last_commit > self.durable {
+        if self.sealing.front().is_none_or(|job| job.is_writing || job.last_commit > self.durable) {
             return;
         }
+        let waiting_bytes: usize = self.sealing.iter().skip(1).map(SealJob::memory_bytes).sum();
+        let job = &mut self.sealing[0];
         if let SealStage::AwaitingSync(toc) = &mut job.stage {
             let toc = std::mem::take(toc);
             let trailer = toc.trailer(size_u32(job.data_end), self.version_max);
@@ -118,7 +118,7 @@ impl<D: Disk> Wal<D> {
         let SealStage::Writing { chunks, offset } = &mut job.stage else { return };
         let mut buffer =
             chunks.pop_front().expect("a segment that is being sealed has a chunk left");
-        while is_behind
+        while waiting_bytes > COMMIT_BYTES_MAX
             && buffer.len() < CATCH_UP_BYTES
             && let Some(chunk) = chunks.pop_front()
         {
