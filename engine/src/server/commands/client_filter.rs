@@ -47,6 +47,13 @@ impl Condition {
     }
 }
 
+/// What happens to the selected clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    List,
+    Kill,
+}
+
 /// The clients that a command selects.
 #[derive(Clone, Default)]
 pub(super) struct ClientFilter {
@@ -61,13 +68,14 @@ impl ClientFilter {
         Self { conditions: vec![(Condition::Equals("addr", text(address)), true)], skipped: None }
     }
 
-    /// Parses the filters that the client `caller` has sent. `skipped` applies without `SKIPME`.
+    /// Parses the filters that the client `caller` has sent.
     pub(super) fn parse(
         handle: &Handle,
         mut args: &[Vec<u8>],
         caller: u64,
-        skipped: Option<u64>,
+        action: Action,
     ) -> Result<Self> {
+        let skipped = (action == Action::Kill).then_some(caller);
         let mut filter = Self { conditions: Vec::new(), skipped };
         while let [name, values @ ..] = args {
             let name = text(name).to_ascii_lowercase();
@@ -79,7 +87,8 @@ impl ClientFilter {
             match name {
                 "skipme" if is_keyword(&values[0], "yes") => filter.skipped = Some(caller),
                 "skipme" if is_keyword(&values[0], "no") => filter.skipped = None,
-                _ => filter.add(parse_condition(handle, name, values)?, expected),
+                "id" => filter.add(parse_ids(values, action)?, expected),
+                _ => filter.add(parse_condition(handle, name, &values[0])?, expected),
             }
             if filter.conditions.len() > CONDITION_COUNT_MAX {
                 return Err(Failure::Syntax);
@@ -109,18 +118,23 @@ impl ClientFilter {
     }
 }
 
-fn parse_condition(handle: &Handle, name: &str, values: &[Vec<u8>]) -> Result<Condition> {
-    let value = text(&values[0]);
+fn parse_ids(args: &[Vec<u8>], action: Action) -> Result<Condition> {
+    let parse = |id: &Vec<u8>| u64::try_from(integer(id).ok()?).ok().filter(|it| *it > 0);
+    let message = match action {
+        Action::List => "ERR Invalid client ID",
+        Action::Kill => "ERR client-id should be greater than 0",
+    };
+    let ids: Option<_> = args.iter().map(parse).collect();
+    ids.map(Condition::HasId).ok_or_else(|| Failure::text(message))
+}
+
+fn parse_condition(handle: &Handle, name: &str, arg: &[u8]) -> Result<Condition> {
+    let value = text(arg);
     let seconds = || {
-        let seconds = u64::try_from(integer(&values[0])?).ok().filter(|it| *it > 0);
+        let seconds = u64::try_from(integer(arg)?).ok().filter(|it| *it > 0);
         seconds.ok_or_else(|| Failure::text(format!("ERR {name} should be greater than 0")))
     };
     Ok(match name {
-        "id" => {
-            let parse = |id: &Vec<u8>| u64::try_from(integer(id).ok()?).ok().filter(|it| *it > 0);
-            let invalid = || Failure::text("ERR client-id should be greater than 0");
-            Condition::HasId(values.iter().map(parse).collect::<Option<_>>().ok_or_else(invalid)?)
-        }
         "type" => {
             let known = TYPES.into_iter().find(|it| it.eq_ignore_ascii_case(&value));
             let unknown = || Failure::text(format!("ERR Unknown client type '{value}'"));
@@ -135,7 +149,7 @@ fn parse_condition(handle: &Handle, name: &str, values: &[Vec<u8>]) -> Result<Co
             return Err(Failure::text("ERR Unknown flags found in the provided filter"));
         }
         "flags" => Condition::HasFlags(value),
-        "db" if Database::new(integer(&values[0])?).is_none() => {
+        "db" if Database::new(integer(arg)?).is_none() => {
             return Err(Failure::text("ERR DB number should be between 0 and 15"));
         }
         "db" => Condition::Equals("db", value),

@@ -12,7 +12,7 @@ use gridkv_core::commands::table::lookup;
 use gridkv_core::exec::{integer, is_keyword};
 use gridkv_core::resp::failure::Failure;
 
-use super::client_filter::ClientFilter;
+use super::client_filter::{Action, ClientFilter};
 use super::reply::ReplyExt as _;
 use super::session::describe_client;
 use super::{Result, TaskCall, client_pause};
@@ -141,7 +141,8 @@ async fn unblock_on_node(handle: &Handle, args: &[Vec<u8>]) -> Result<bool> {
 }
 
 async fn list_on_node(handle: &Handle, command: &ClientCommand) -> Result<String> {
-    let filter = ClientFilter::parse(handle, &command.arguments[2..], command.caller, None)?;
+    let filter =
+        ClientFilter::parse(handle, &command.arguments[2..], command.caller, Action::List)?;
     let list = move |host: &mut ServerCore| select_clients(host, &filter);
     let mut lines = on_all_clients(handle, list).await?.into_iter().flatten().collect::<Vec<_>>();
     lines.sort_unstable();
@@ -168,7 +169,7 @@ async fn kill_on_node(handle: &Handle, command: &ClientCommand) -> Result<usize>
     let filter = if is_legacy_kill(&command.arguments) {
         ClientFilter::of_address(&command.arguments[2])
     } else {
-        ClientFilter::parse(handle, &command.arguments[2..], caller, Some(caller))?
+        ClientFilter::parse(handle, &command.arguments[2..], caller, Action::Kill)?
     };
     let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, caller);
     Ok(on_all_clients(handle, kill).await?.into_iter().sum())

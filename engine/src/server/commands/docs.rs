@@ -15,7 +15,7 @@ fn to_i64(len: usize) -> i64 {
 }
 
 fn top_level() -> impl Iterator<Item = &'static Command> + Clone {
-    ALL.iter().filter(|command| !command.name.contains('|'))
+    ALL.iter().filter(|command| !command.name.contains('|') && !command.has(Flag::Internal))
 }
 
 fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
