@@ -14,7 +14,7 @@ const FIELDS: [&str; 6] = ["addr", "laddr", "user", "name", "lib-name", "lib-ver
 /// The filters that cannot be negated.
 const POSITIVE_FILTERS: [&str; 3] = ["skipme", "maxage", "idle"];
 /// The client flags of Valkey. Some never occur here.
-const FLAGS: &str = "OSMPxbtRBdcuAUreTiIN";
+const FLAGS: &str = "bcdeirtuxABIMNOPRSTU";
 /// The client types of Valkey. Only the first two exist here.
 const TYPES: [&str; 6] = ["normal", "pubsub", "master", "primary", "replica", "slave"];
 /// More conditions would repeat a filter. Each is tested for every client.
