@@ -47,6 +47,8 @@ fn main_ports_list_and_kill_on_all_members() {
     }
     let [operator, second, third] = &mut clients[..] else { unreachable!() };
     assert_eq!(listed(operator, &format!("ID {} ID {}", ids[0], ids[2])), "m0 m2");
+    assert_eq!(listed(operator, &format!("{}NAME m1 IP 127.0.0.1", "NAME m0 ".repeat(40))), "m1");
+    assert_eq!(listed(operator, "NOT-IP 127.0.0.1"), "");
     second.cmd_ok("MULTI");
     assert_eq!(listed(operator, "FLAGS x DB 0"), "m1");
     second.cmd_ok("DISCARD");

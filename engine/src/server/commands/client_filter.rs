@@ -1,6 +1,6 @@
 //! The filters of `CLIENT LIST` and `CLIENT KILL`. They test the line that describes a client.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::exec::{integer, is_keyword, text};
@@ -17,8 +17,6 @@ const POSITIVE_FILTERS: [&str; 3] = ["skipme", "maxage", "idle"];
 const FLAGS: &str = "bcdeirtuxABIMNOPRSTU";
 /// The client types of Valkey. Only the first two exist here.
 const TYPES: [&str; 6] = ["normal", "pubsub", "master", "primary", "replica", "slave"];
-/// More conditions would repeat a filter. Each is tested for every client.
-const CONDITION_COUNT_MAX: usize = 32;
 
 #[derive(Clone)]
 enum Condition {
@@ -26,6 +24,7 @@ enum Condition {
     AtLeast(&'static str, u64),
     HasId(BTreeSet<u64>),
     HasFlags(String),
+    HasIp(String),
     HasType(&'static str),
 }
 
@@ -42,6 +41,9 @@ impl Condition {
             Self::AtLeast(name, seconds) => number(name) >= *seconds,
             Self::HasId(ids) => ids.contains(&number("id")),
             Self::HasFlags(flags) => flags.chars().all(|it| field("flags").contains(it)),
+            Self::HasIp(ip) => field("addr")
+                .rsplit_once(':')
+                .is_some_and(|(host, _)| host.trim_matches(['[', ']']) == ip),
             Self::HasType(name) => *name == TYPES[usize::from(field("flags").contains('P'))],
         }
     }
@@ -57,15 +59,17 @@ pub(super) enum Action {
 /// The clients that a command selects.
 #[derive(Clone, Default)]
 pub(super) struct ClientFilter {
-    /// Each condition with the result that it must have.
-    conditions: Vec<(Condition, bool)>,
+    /// The conditions, by the name of their filter and the result that they must have.
+    conditions: BTreeMap<(String, bool), Condition>,
     /// The client that is exempt because of `SKIPME`.
     skipped: Option<u64>,
 }
 
 impl ClientFilter {
     pub(super) fn of_address(address: &[u8]) -> Self {
-        Self { conditions: vec![(Condition::Equals("addr", text(address)), true)], skipped: None }
+        let mut filter = Self::default();
+        filter.add("addr", Condition::Equals("addr", text(address)), true);
+        filter
     }
 
     /// Parses the filters that the client `caller` has sent.
@@ -76,7 +80,7 @@ impl ClientFilter {
         action: Action,
     ) -> Result<Self> {
         let skipped = (action == Action::Kill).then_some(caller);
-        let mut filter = Self { conditions: Vec::new(), skipped };
+        let mut filter = Self { conditions: BTreeMap::new(), skipped };
         while let [name, values @ ..] = args {
             let name = text(name).to_ascii_lowercase();
             let negated = name.strip_prefix("not-").filter(|it| !POSITIVE_FILTERS.contains(it));
@@ -87,25 +91,22 @@ impl ClientFilter {
             match name {
                 "skipme" if is_keyword(&values[0], "yes") => filter.skipped = Some(caller),
                 "skipme" if is_keyword(&values[0], "no") => filter.skipped = None,
-                "id" => filter.add(parse_ids(values, action)?, expected),
-                _ => filter.add(parse_condition(handle, name, &values[0])?, expected),
-            }
-            if filter.conditions.len() > CONDITION_COUNT_MAX {
-                return Err(Failure::Syntax);
+                "id" => filter.add(name, parse_ids(values, action)?, expected),
+                _ => filter.add(name, parse_condition(handle, name, &values[0])?, expected),
             }
             args = rest;
         }
         Ok(filter)
     }
 
-    /// Adds a condition. A repeated `ID` extends the earlier list.
-    fn add(&mut self, condition: Condition, expected: bool) {
-        for (earlier, _) in self.conditions.iter_mut().filter(|it| it.1 == expected) {
-            if let (Condition::HasId(ids), Condition::HasId(more)) = (earlier, &condition) {
-                return ids.extend(more);
-            }
+    /// Adds a condition. As in Valkey, a repeated `ID` extends the earlier list, and any other repeated
+    /// filter replaces the earlier one.
+    fn add(&mut self, name: &str, condition: Condition, expected: bool) {
+        let key = (name.to_owned(), expected);
+        match (self.conditions.get_mut(&key), condition) {
+            (Some(Condition::HasId(ids)), Condition::HasId(more)) => ids.extend(more),
+            (_, condition) => _ = self.conditions.insert(key, condition),
         }
-        self.conditions.push((condition, expected));
     }
 
     /// Returns true if it selects the client with this ID and line of `CLIENT LIST`.
@@ -114,7 +115,7 @@ impl ClientFilter {
             && self
                 .conditions
                 .iter()
-                .all(|(condition, expected)| condition.holds(line) == *expected)
+                .all(|((_, expected), condition)| condition.holds(line) == *expected)
     }
 }
 
@@ -148,6 +149,7 @@ fn parse_condition(handle: &Handle, name: &str, arg: &[u8]) -> Result<Condition>
         "flags" if value.len() > FLAGS.len() || !value.chars().all(|it| FLAGS.contains(it)) => {
             return Err(Failure::text("ERR Unknown flags found in the provided filter"));
         }
+        "ip" => Condition::HasIp(value),
         "flags" => Condition::HasFlags(value),
         "db" if Database::new(integer(arg)?).is_none() => {
             return Err(Failure::text("ERR DB number should be between 0 and 15"));
