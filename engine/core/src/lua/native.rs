@@ -125,8 +125,8 @@ impl Call<'_> {
     pub(super) fn table_shape(&self, table: &Table) -> Result<TableShape> {
         let mut shape = TableShape { count: 0, last_index: Some(0) };
         table.for_each(|key: Value, _: Value| {
-            let index =
-                key.as_integer().and_then(|it| usize::try_from(it).ok()).filter(|it| *it > 0);
+            let index = key.as_integer().and_then(|it| i32::try_from(it).ok()).filter(|it| *it > 0);
+            let index = index.map(|it| it.unsigned_abs() as usize);
             shape.count += 1;
             shape.last_index = shape.last_index.zip(index).map(|(last, index)| last.max(index));
             self.context.check()
@@ -138,7 +138,7 @@ impl Call<'_> {
 /// The keys of a table.
 pub(super) struct TableShape {
     pub(super) count: usize,
-    /// The largest key, or 0 for an empty table, if all keys are positive integers.
+    /// The largest key, or 0 for an empty table, if all keys are positive integers below 2^31.
     pub(super) last_index: Option<usize>,
 }
 
