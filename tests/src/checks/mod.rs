@@ -260,6 +260,62 @@ pub fn check_queued_subscriptions(subscriber: &mut Client, publisher: &mut Clien
     check_replies(subscriber, "PING => PONG");
 }
 
+/// Checks that a client receives exactly those of its own messages that it published while it was subscribed.
+pub fn check_order_of_subscriptions(client: &mut Client, bystander: &mut Client) {
+    client.cmd("HELLO 3");
+    // Without a subscriber on the same core, a message would not be queued at all.
+    bystander.cmd("SUBSCRIBE own");
+    let lines = ["PUBLISH own 1", "SUBSCRIBE own", "PUBLISH own 2", "UNSUBSCRIBE own", "PING"];
+    client.send_raw(&lines.map(encode_line).concat());
+    for expected in ["1", "subscribe own 1", "2", "message own 2", "unsubscribe own 0", "PONG"] {
+        assert_eq!(client.reply_text(), expected);
+    }
+
+    client.cmd("SUBSCRIBE own");
+    client.cmd_ok("MULTI");
+    let script = "EVAL return(redis.call('PUBLISH','own',4)) 0";
+    for line in ["SET k v", "PUBLISH own 3", script, "UNSUBSCRIBE own", "PUBLISH own 5"] {
+        assert_eq!(client.cmd_text(line), "QUEUED");
+    }
+    client.send_raw(&["EXEC", "PING"].map(encode_line).concat());
+    for expected in ["OK 2 2 unsubscribe own 0 1", "message own 3", "message own 4", "PONG"] {
+        assert_eq!(client.reply_text(), expected);
+    }
+}
+
+/// Checks that a waiting client ignores a key of another type until one of its keys has data.
+pub fn check_waiters_on_changed_types(waiter: &mut Client, writer: &mut Client) {
+    for (request, push, pop, expected) in [
+        ("BLPOP {w}a {w}b 0", "RPUSH {w}b x", "LPOP {w}b", "{w}b x"),
+        ("BZPOPMIN {w}a {w}b 0", "ZADD {w}b 1 x", "ZPOPMIN {w}b", "{w}b x 1"),
+        ("XREAD BLOCK 0 STREAMS {w}a {w}b 5 5", "XADD {w}b 6 f v", "DEL {w}b", "{w}b 6-0 f v"),
+        ("BLMOVE {w}b {w}a LEFT LEFT 0", "RPUSH {w}b x", "LPOP {w}b", "x"),
+    ] {
+        for keeps_type in [false, true] {
+            writer.cmd("DEL {w}a {w}b");
+            waiter.send_raw(&encode_line(request));
+            wait_for_blocked(writer, 1);
+            writer.cmd_ok("SET {w}a string");
+            // Each of these wakes the waiter, which finds no data.
+            for _ in 0..10 {
+                for line in ["MULTI", push, pop, "EXEC"] {
+                    writer.cmd(line);
+                }
+            }
+            if !keeps_type {
+                writer.cmd("DEL {w}a");
+            }
+            writer.cmd(push);
+            let reply = waiter.reply();
+            if keeps_type {
+                assert!(error_text(&reply).starts_with("WRONGTYPE"), "{request}");
+            } else {
+                assert_eq!(flatten(&reply), expected, "{request}");
+            }
+        }
+    }
+}
+
 /// Checks that only the scripts that write fail while `min-replicas-to-write` is not met.
 pub fn check_scripts_without_replicas(client: &mut Client) {
     for (script, expected) in [

@@ -1,6 +1,6 @@
 //! Blocking commands in a cluster.
 
-use gridkv_tests::checks::wait_for_blocked;
+use gridkv_tests::checks::{check_waiters_on_changed_types, wait_for_blocked};
 use gridkv_tests::client::encode_line;
 use gridkv_tests::cluster::{Cluster, Spec};
 
@@ -24,4 +24,11 @@ fn waiter_gets_each_element_once_across_failover() {
     assert_eq!(waiter.cmd_text(&format!("{pop}.001")), "-");
     waiter.assert_error("BLMOVE a b LEFT LEFT 0", "CROSSSLOT");
     waiter.assert_error("SUNION a b", "CROSSSLOT");
+}
+
+#[test]
+fn waiter_ignores_a_key_of_another_type() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut waiter, mut writer] = [0, 0].map(|node| cluster.members[node].connect());
+    check_waiters_on_changed_types(&mut waiter, &mut writer);
 }

@@ -1,7 +1,7 @@
 //! Pub/sub and client-side caching in a cluster.
 
 use gridkv_tests::checks::check_events;
-use gridkv_tests::checks::check_queued_subscriptions;
+use gridkv_tests::checks::{check_order_of_subscriptions, check_queued_subscriptions};
 use gridkv_tests::checks::{monitor_of, monitored_until};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -125,6 +125,8 @@ fn queued_unsubscribe_reaches_other_nodes() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut subscriber, mut publisher] = [0, 1].map(|node| cluster.members[node].connect());
     check_queued_subscriptions(&mut subscriber, &mut publisher);
+    let [mut client, mut bystander] = [2, 2].map(|node| cluster.members[node].connect());
+    check_order_of_subscriptions(&mut client, &mut bystander);
 }
 
 /// The keys have different leaders. A monitor sees the clients of its own node.

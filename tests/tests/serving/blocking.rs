@@ -1,6 +1,6 @@
 //! Blocking commands on one node.
 
-use gridkv_tests::checks::wait_for_blocked;
+use gridkv_tests::checks::{check_waiters_on_changed_types, wait_for_blocked};
 use gridkv_tests::client::{Client, encode_line, error_text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
@@ -75,6 +75,13 @@ fn disconnected_waiter_takes_nothing() {
         client.cmd(line);
     }
     assert_eq!(second.reply_text(), "z a 1");
+}
+
+#[test]
+fn waiter_ignores_a_key_of_another_type() {
+    for node in Node::of_each_shape() {
+        check_waiters_on_changed_types(&mut node.connect(), &mut node.connect());
+    }
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Tests of clients that subscribe to keyspace notifications.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::{check_events, check_queued_subscriptions, check_replies};
+use gridkv_tests::checks::{
+    check_events, check_order_of_subscriptions, check_queued_subscriptions, check_replies,
+};
 use gridkv_tests::client::{
     Client, ReadEnd, bulk, error_text, numbered_keys, simple, text, variadic,
 };
@@ -116,6 +118,14 @@ fn subscriptions_are_limited_only_by_memory() {
 fn only_unsubscribing_can_be_queued() {
     let node = Node::on_two_cores();
     check_queued_subscriptions(&mut node.connect(), &mut node.connect());
+}
+
+#[test]
+fn subscriptions_change_in_order_with_messages() {
+    let directory = tempfile::tempdir().unwrap();
+    for node in [Node::on_one_core(), Node::open(on_disk(SHAPES[1], directory.path()))] {
+        check_order_of_subscriptions(&mut node.connect(), &mut node.connect());
+    }
 }
 
 #[test]

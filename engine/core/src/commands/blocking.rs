@@ -15,6 +15,8 @@
 //!   [put back](BlockingCommand::put_back).
 //! - A wake-up during an attempt causes another attempt, because this one may have missed the change.
 //! - In a cluster, keys of several slots are tried one at a time, in the order of the arguments.
+//! - As in Valkey, a client that has started to wait gets `WRONGTYPE` only if one of its keys has data
+//!   for it. A wake-up does not prove that, so the keys are probed before the error is passed on.
 
 use std::time::Duration;
 
@@ -67,6 +69,17 @@ enum State {
     Rejected(Vec<Vec<u8>>),
 }
 
+/// Decides whether a waiting client gets the error `WRONGTYPE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TypeCheck {
+    /// The attempt has had no such error.
+    Unneeded,
+    /// The next request asks whether the key with this index in `tried` has data.
+    Probing(usize),
+    /// A key had data, so the attempt is repeated, and its error is final.
+    Confirmed,
+}
+
 /// One blocking command. After each input, call [`BlockingCommand::poll`] until it returns `None`.
 #[derive(Debug)]
 pub struct BlockingCommand {
@@ -85,6 +98,7 @@ pub struct BlockingCommand {
     is_partial: bool,
     /// If the keys are tried one at a time, the index of the next in `tried`.
     next_key: Option<usize>,
+    type_check: TypeCheck,
     /// The parts of the reply from streams that were read one at a time.
     streams: Vec<Vec<u8>>,
     state: State,
@@ -137,6 +151,7 @@ impl BlockingCommand {
             interest,
             timeout: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms)),
             next_key: spans_slots.then_some(0),
+            type_check: TypeCheck::Unneeded,
             streams: Vec::new(),
             state: State::Ready,
             has_joined: false,
@@ -286,8 +301,7 @@ impl BlockingCommand {
             }
             State::Undelivered(words) => {
                 let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-                let command = find(args[0]).expect("the command is in the table");
-                let request = Transaction::single(command, &args);
+                let request = request_of(&args);
                 self.state = State::PuttingBack(std::mem::take(words));
                 return Some(Action::PutBack(request));
             }
@@ -325,9 +339,11 @@ impl BlockingCommand {
 
     fn next_request(&self) -> Transaction {
         if let Some(at) = self.unresolved.last() {
-            let args: [&[u8]; 6] =
-                [b"XREVRANGE", &self.args[at - self.keys.len()], b"+", b"-", b"COUNT", b"1"];
-            return Transaction::single(find(args[0]).expect("the command is in the table"), &args);
+            let key = &self.args[at - self.keys.len()];
+            return request_of(&[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]);
+        }
+        if let TypeCheck::Probing(index) = self.type_check {
+            return self.probe(self.tried[index]);
         }
         let keys = self.next_key.map_or(&self.tried[..], |index| &self.tried[index..=index]);
         if keys.len() == self.keys.len() {
@@ -345,6 +361,31 @@ impl BlockingCommand {
             args[at] = key_count.as_bytes();
         }
         Transaction::single(self.command, &args)
+    }
+
+    /// Returns a read that tells whether the key at position `at` has data for this client.
+    fn probe(&self, at: usize) -> Transaction {
+        let key = &self.args[at];
+        match self.interest {
+            Interest::List => request_of(&[b"LLEN", key]),
+            Interest::SortedSet => request_of(&[b"ZCARD", key]),
+            Interest::Stream | Interest::Group(_) => {
+                let id = &self.args[at + self.keys.len()];
+                request_of(&[b"XREAD", b"COUNT", b"1", b"STREAMS", key, id])
+            }
+        }
+    }
+
+    fn on_probe_reply(&mut self, index: usize, reply: &[u8]) {
+        let has_data = !reply.starts_with(b"-") && reply != b":0\r\n" && !is_null(reply);
+        if has_data {
+            self.type_check = TypeCheck::Confirmed;
+        } else if index + 1 < self.tried.len() {
+            self.type_check = TypeCheck::Probing(index + 1);
+        } else {
+            self.type_check = TypeCheck::Unneeded;
+            self.state = State::Empty;
+        }
     }
 
     /// Handles the encoded reply to the request in flight.
@@ -366,9 +407,17 @@ impl BlockingCommand {
             self.args[at] = id.map_or(&b"0"[..], <[u8]>::trim_ascii_end).to_vec();
             return;
         }
+        if let TypeCheck::Probing(index) = self.type_check {
+            return self.on_probe_reply(index, reply);
+        }
+        if self.must_probe(reply) {
+            self.type_check = TypeCheck::Probing(0);
+            self.next_key = self.next_key.and(Some(0));
+            return;
+        }
         // Entries that were already delivered must reach the client despite a later error.
         let is_ignored = is_error && (!self.streams.is_empty() || self.keeps_waiting(reply));
-        if !is_ignored && !matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n") {
+        if !is_ignored && !is_null(reply) {
             let is_part = self.next_key.is_some() && self.reads_streams();
             match reply.strip_prefix(&self.header(1)[..]).filter(|_| is_part) {
                 Some(stream) => self.streams.push(stream.to_vec()),
@@ -382,6 +431,7 @@ impl BlockingCommand {
             }
             *key = 0;
         }
+        self.type_check = TypeCheck::Unneeded;
         self.state = match self.streams.len() {
             0 => State::Empty,
             count => State::Complete([self.header(count), self.streams.concat()].concat()),
@@ -391,12 +441,24 @@ impl BlockingCommand {
     /// Returns true if a waiting client ignores an error: the slot is unavailable and nothing has
     /// changed, or its only key has another type for now.
     fn keeps_waiting(&self, error: &[u8]) -> bool {
-        let ignores_type = self.keys.len() == 1
-            && !is_move(self.command)
-            && !matches!(self.interest, Interest::Group(_));
+        let has_one_key = self.keys.len() == 1 && !is_move(self.command);
+        (!self.is_untried && error.starts_with(b"-NOQUORUM"))
+            || (has_one_key && self.is_doubtful_type_error(error))
+    }
+
+    /// Returns true if the keys must be probed before `reply` is passed on.
+    fn must_probe(&self, reply: &[u8]) -> bool {
+        self.is_doubtful_type_error(reply)
+            && self.type_check == TypeCheck::Unneeded
+            && self.streams.is_empty()
+            && !self.keeps_waiting(reply)
+    }
+
+    /// Returns true for `WRONGTYPE` from a retry. Only the reader of a group gets that at once.
+    fn is_doubtful_type_error(&self, reply: &[u8]) -> bool {
         !self.is_untried
-            && (error.starts_with(b"-NOQUORUM")
-                || (ignores_type && error.starts_with(b"-WRONGTYPE")))
+            && !matches!(self.interest, Interest::Group(_))
+            && reply.starts_with(b"-WRONGTYPE")
     }
 
     fn reads_streams(&self) -> bool {
@@ -415,6 +477,14 @@ impl BlockingCommand {
 #[must_use]
 pub fn is_temporary_rejection(reply: &[u8]) -> bool {
     [&b"-OOM "[..], b"-DISKFULL ", b"-NOQUORUM "].iter().any(|it| reply.starts_with(it))
+}
+
+fn is_null(reply: &[u8]) -> bool {
+    matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+}
+
+fn request_of(args: &[&[u8]]) -> Transaction {
+    Transaction::single(find(args[0]).expect("the command is in the table"), args)
 }
 
 /// Appends the strings and scores of a reply.
@@ -546,6 +616,30 @@ mod tests {
         check(MOVE, &[("", MOVE), ("revoke", ""), ("$1|x|", "")]);
         check(POP, &[("", POP), ("revoke", ""), ("*-1|", "-NOPERM|")]);
         check(POP, &[("pause", ""), ("revoke", "-NOPERM|")]);
+    }
+
+    #[test]
+    fn retry_reports_a_wrong_type_only_with_data() {
+        const WRONG: &str = "-WRONGTYPE x|";
+        for (request, probes, data) in [
+            ("BLPOP {k}a {k}b 0", ["LLEN {k}a", "LLEN {k}b"], [":0|", ":1|"]),
+            ("BZPOPMIN {k}a {k}b 0", ["ZCARD {k}a", "ZCARD {k}b"], [":0|", ":1|"]),
+            (
+                "XREAD BLOCK 0 STREAMS {k}a {k}b 1 2",
+                ["XREAD COUNT 1 STREAMS {k}a 1", "XREAD COUNT 1 STREAMS {k}b 2"],
+                ["*-1|", "*1|+x|"],
+            ),
+        ] {
+            let retry = [("wake", request), (WRONG, probes[0]), (WRONG, probes[1])];
+            let start = [("", request), ("*-1|", "join")];
+            let end = [(data[1], request), (WRONG, WRONG)];
+            check(request, &[&start[..], &retry, &[(data[0], "")], &retry, &end].concat());
+            check(request, &[("", request), (WRONG, WRONG)]);
+        }
+        const MOVE: &str = "BRPOPLPUSH {k}a {k}b 0";
+        let steps =
+            [("", MOVE), ("$-1|", "join"), ("wake", MOVE), (WRONG, "LLEN {k}a"), (WRONG, "")];
+        check(MOVE, &steps);
     }
 
     #[test]

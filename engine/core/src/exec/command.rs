@@ -417,6 +417,11 @@ impl Command {
         }
     }
 
+    /// Returns true for `SUBSCRIBE`, `UNSUBSCRIBE` and their variants.
+    pub const fn changes_subscriptions(&self) -> bool {
+        matches!(self.run, Run::Subscribe(_) | Run::Unsubscribe(_))
+    }
+
     /// Returns the keys of a request.
     pub fn key_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         if let (Run::Key(_), Some(key)) = (self.run, args.get(self.keys.first)) {

@@ -32,6 +32,7 @@ pub mod events;
 mod expiries;
 pub mod fanout;
 pub mod gaps;
+pub mod generations;
 pub mod published;
 mod reserve;
 pub mod router;

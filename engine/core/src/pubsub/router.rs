@@ -24,6 +24,7 @@ use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 use super::changed::ChangedKeys;
 use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT, Receivers};
 use super::gaps::HEARTBEAT_INTERVAL;
+use super::generations::{Generation, Generations, Membership};
 use super::reserve::Reserve;
 use super::waiters::Waiter;
 use crate::account::WorkBudget;
@@ -112,6 +113,7 @@ pub struct Backlog {
     work: AtomicUsize,
     bytes: AtomicUsize,
     invalidation_bytes: AtomicUsize,
+    generations: Arc<Generations>,
 }
 
 /// A charge against a backlog, released on drop.
@@ -179,6 +181,8 @@ pub struct Delivery {
     work: usize,
     redirect_bytes: usize,
     charge: Option<Charge>,
+    /// Set from the first message until the fan-out has processed the last.
+    membership: Option<Membership>,
 }
 
 impl Delivery {
@@ -235,6 +239,7 @@ impl Outbox {
             return work;
         }
         Entry::Message { kind, channel, payload }.encode(&mut self.batch.messages);
+        self.batch.membership.get_or_insert_with(|| self.backlog.generations.join());
         self.batch.work += work;
         work
     }
@@ -505,6 +510,18 @@ impl Router {
     /// after the fan-out has run.
     pub fn is_backlogged(&self) -> bool {
         self.outboxes[self.core].backlog.work.load(Ordering::SeqCst) > self.limits.work
+    }
+
+    /// Returns a generation that includes all messages that have been published to this core so far.
+    pub fn generation(&mut self) -> Generation {
+        self.send_events();
+        self.outboxes[self.core].backlog.generations.current()
+    }
+
+    /// Returns true once the fan-out of this core has processed all messages of `generation`. Call it
+    /// in each event loop iteration until then.
+    pub fn poll_delivered(&self, generation: Generation) -> bool {
+        self.outboxes[self.core].backlog.generations.poll_drained(generation)
     }
 
     /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command

@@ -194,6 +194,8 @@ pub struct Session<H: HostTypes> {
     deferred_pushes: DeferredPushes,
     /// Throttles its published messages.
     pub publisher: Publisher,
+    /// The messages that its next change of subscriptions must follow.
+    earlier_messages: Option<pubsub::EarlierMessages>,
     /// Bytes of the output that is being sent.
     pub sending_bytes: usize,
     /// The part of `sending_bytes` that refers to stored values.
@@ -253,6 +255,7 @@ impl<H: Host> Session<H> {
             is_paused: false,
             deferred_pushes: DeferredPushes::default(),
             publisher: Publisher::default(),
+            earlier_messages: None,
             sending_bytes: 0,
             sending_referenced_bytes: 0,
             replies: ReplyQueue::default(),
@@ -283,7 +286,9 @@ impl<H: Host> Session<H> {
         }
         let (consumed, pause) = self.serve(host, input);
         self.flush_merged(host);
-        if self.has_background_work() && host.core().budget().is_spent() {
+        if self.has_background_work()
+            && (host.core().budget().is_spent() || self.split_awaits_messages())
+        {
             return (consumed, Pause::Yield);
         }
         (
@@ -530,6 +535,11 @@ impl<H: Host> Session<H> {
             let overtaking = valid.filter(|it| it.may_overtake());
             if overtaking.is_some_and(|it| self.must_await_log(host, it, &arguments)) {
                 return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
+            }
+            if overtaking.is_some_and(Command::changes_subscriptions)
+                && let Some(pause) = self.await_earlier_messages(host)
+            {
+                return Some(EarlyStop::Pause(parsed.start, pause));
             }
             host.count(Counter::Requests);
             host.core().budget().add(WorkBudget::REQUEST + request.len());

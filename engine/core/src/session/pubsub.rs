@@ -1,9 +1,10 @@
 //! The subscriptions, pushed messages and client-side cache of a client.
 
-use super::{Confirmation, Host, Session};
+use super::{Confirmation, Host, Pause, Session};
 use crate::commands::strings::len_to_i64;
 use crate::exec::{Command, Flag, Run};
 use crate::pubsub::directory::Receivers;
+use crate::pubsub::generations::Generation;
 use crate::pubsub::router::PublishIntent;
 use crate::pubsub::subscriptions::SubscribingClient;
 use crate::pubsub::tracking::Mode;
@@ -15,8 +16,7 @@ use crate::resp::failure::Failure;
 
 /// Returns whether a RESP2 client in subscribed mode may send this command.
 pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
-    matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_))
-        || command.has(Flag::WhileSubscribed)
+    command.changes_subscriptions() || command.has(Flag::WhileSubscribed)
 }
 
 /// Builds the error for a command that is not allowed in subscribed mode.
@@ -35,7 +35,42 @@ pub(super) fn has_unconfirmed_changes(host: &impl Host) -> bool {
     directory.confirmed_version() < directory.interest_version()
 }
 
+/// The messages that had been published to a core when a change of subscriptions was due.
+#[derive(Clone, Copy)]
+pub(super) struct EarlierMessages {
+    generation: Generation,
+    /// The bytes that the session had received then. Consecutive changes within them share one wait.
+    received_bytes: usize,
+    are_delivered: bool,
+}
+
 impl<H: Host> Session<H> {
+    /// Returns true if a split transaction waits for the fan-out.
+    pub(super) fn split_awaits_messages(&self) -> bool {
+        self.split.is_some() && self.earlier_messages.is_some_and(|it| !it.are_delivered)
+    }
+
+    /// Returns the reason why subscriptions cannot change yet. The fan-out uses the subscriptions that
+    /// exist when it processes a message, so it must first process those that were published earlier.
+    #[cold]
+    pub(super) fn await_earlier_messages(&mut self, host: &mut H) -> Option<Pause> {
+        if self.held.as_ref().is_some_and(|it| !it.messages.is_empty()) {
+            return Some(Pause::AwaitsReplies);
+        }
+        let follows_change = self.client.last_command.is_some_and(Command::changes_subscriptions);
+        let received_bytes = self.received_bytes;
+        self.earlier_messages.take_if(|it| {
+            it.are_delivered && !(follows_change && it.received_bytes == received_bytes)
+        });
+        let earlier = self.earlier_messages.get_or_insert_with(|| EarlierMessages {
+            generation: host.router_mut().generation(),
+            received_bytes,
+            are_delivered: false,
+        });
+        earlier.are_delivered = host.router().poll_delivered(earlier.generation);
+        (!earlier.are_delivered).then_some(Pause::Yield)
+    }
+
     /// Runs a step of `SUBSCRIBE`, `UNSUBSCRIBE` or one of their variants outside a transaction. See
     /// [`Session::change_subscriptions`].
     pub(super) fn run_subscription_step(

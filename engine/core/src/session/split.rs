@@ -62,9 +62,7 @@ impl<H: Host> Session<H> {
                 && let Err(failure) = self.authorize_part(host, &mut part)
             {
                 split.on_reply(number, PartOutcome::Failed, failure.to_string().as_bytes());
-            } else if kind == PartKind::Session
-                && matches!(part.command(0).run, Run::Unsubscribe(_))
-            {
+            } else if kind == PartKind::Session && part.command(0).changes_subscriptions() {
                 let (next, reply) = (Some(1), Vec::new());
                 *subscription = Some(QueuedSubscription { number, request: part, next, reply });
                 self.advance_subscription(host, split, subscription);
@@ -103,7 +101,9 @@ impl<H: Host> Session<H> {
         };
         let command = request.command(0);
         while let Some(start) = *next {
-            if host.core().budget().is_spent() {
+            if host.core().budget().is_spent()
+                || (start == 1 && self.await_earlier_messages(host).is_some())
+            {
                 return;
             }
             let rest = request.args_from(0, start);

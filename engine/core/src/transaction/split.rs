@@ -246,11 +246,14 @@ impl Split {
         // The error of a plain request does not say whether it should abort later rounds.
         let may_be_plain = cluster.is_some() && stage.end == all.request_count();
         let has_rounds = may_be_plain && all.effects().announces();
+        // The receivers of a publication then depend on its position.
+        let unsubscribes = stage.clone().any(|it| all.command(it).changes_subscriptions());
         let mut slots = BTreeMap::<_, Pieces>::new();
         for piece in stage.filter(|it| all.reply(*it).is_none()) {
             let (command, args) = (all.command(piece), all.args(piece));
             let (round, kind) = match command.run {
                 Run::Task => (KEYLESS_ROUND, PartKind::Task),
+                Run::Publish(_) if unsubscribes => (KEYLESS_ROUND, PartKind::Session),
                 Run::Publish(_) if cluster.is_some() => (PUBLICATION_ROUND, PartKind::Session),
                 _ if !command.runs_in_transaction() => (KEYLESS_ROUND, PartKind::Session),
                 _ => {
