@@ -281,6 +281,14 @@ pub fn check_order_of_subscriptions(client: &mut Client, bystander: &mut Client)
     for expected in ["OK 2 2 unsubscribe own 0 1", "message own 3", "message own 4", "PONG"] {
         assert_eq!(client.reply_text(), expected);
     }
+
+    for (last, reply) in [("RESET", "RESET"), ("QUIT", "OK")] {
+        client.cmd("HELLO 3");
+        client.send_raw(&["SUBSCRIBE own", "PUBLISH own 6", last].map(encode_line).concat());
+        for expected in ["subscribe own 1", "2", "message own 6", reply] {
+            assert_eq!(client.reply_text(), expected);
+        }
+    }
 }
 
 /// Checks that a waiting client ignores a key of another type until one of its keys has data.

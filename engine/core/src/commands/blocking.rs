@@ -107,6 +107,8 @@ pub struct BlockingCommand {
     is_paused: bool,
     /// True until all keys have been found empty.
     is_untried: bool,
+    /// True if it has joined behind other clients for all keys, which therefore had no other type.
+    is_behind_others: bool,
     /// True after a timeout, which is reported only if the keys were empty at some point.
     needs_last_attempt: bool,
     /// The reply to give instead of waiting any longer.
@@ -158,6 +160,7 @@ impl BlockingCommand {
             is_woken: false,
             is_paused: false,
             is_untried: true,
+            is_behind_others: false,
             needs_last_attempt: false,
             interruption: None,
         })
@@ -208,6 +211,13 @@ impl BlockingCommand {
     /// Makes a new command wait for its turn before its first attempt.
     pub fn queue_first(&mut self) {
         self.state = State::Waiting;
+    }
+
+    /// Executes [`Action::Join`], apart from the queues. `must_retry` is true unless other clients precede
+    /// this one for all keys.
+    pub const fn on_joined(&mut self, must_retry: bool) {
+        self.is_woken |= must_retry;
+        self.is_behind_others = !must_retry;
     }
 
     /// Reports that a key may have changed.
@@ -311,6 +321,12 @@ impl BlockingCommand {
                 return Some(Action::Empty);
             }
             State::Complete(reply) => return Some(Action::Reply(std::mem::take(reply))),
+            // A pause must not delay a timeout.
+            State::Ready
+                if self.is_paused && self.interruption.is_some() && self.streams.is_empty() =>
+            {
+                return self.interruption.take().map(Action::Reply);
+            }
             State::Waiting if self.needs_last_attempt && self.is_untried => {
                 (self.tried, self.is_partial) = (self.keys.clone().collect(), false);
                 self.state = State::Ready;
@@ -456,7 +472,7 @@ impl BlockingCommand {
 
     /// Returns true for `WRONGTYPE` from a retry. Only the reader of a group gets that at once.
     fn is_doubtful_type_error(&self, reply: &[u8]) -> bool {
-        !self.is_untried
+        (!self.is_untried || self.is_behind_others)
             && !matches!(self.interest, Interest::Group(_))
             && reply.starts_with(b"-WRONGTYPE")
     }
@@ -525,6 +541,7 @@ mod tests {
                 "queue" => blocking.queue_first(),
                 "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
                 "wake" => blocking.wake(),
+                "behind" => blocking.on_joined(false),
                 "turn" => {
                     blocking.wake();
                     assert!(matches!(blocking.poll(), Some(Action::Retry)));
@@ -578,6 +595,13 @@ mod tests {
     #[test]
     fn queued_command_tries_once_before_its_timeout() {
         check(POP, &[("queue", "join"), ("", ""), ("timeout", POP), ("*-1|", "*-1|")]);
+    }
+
+    #[test]
+    fn queued_command_times_out_like_any_other() {
+        let queued = [("queue", "join"), ("behind", "")];
+        check(POP, &[&queued[..], &[("timeout", POP), ("-WRONGTYPE x|", "*-1|")]].concat());
+        check(POP, &[&queued[..], &[("pause", ""), ("timeout", "*-1|")]].concat());
     }
 
     #[test]

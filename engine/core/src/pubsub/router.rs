@@ -88,6 +88,8 @@ pub struct Publisher {
     /// The congestion that `work` belongs to, counted from 1.
     congestion_id: u64,
     work: usize,
+    /// The generation of its last message for a subscriber on its own core.
+    last_local: Option<Generation>,
 }
 
 impl Publisher {
@@ -440,11 +442,14 @@ impl Router {
             self.wake_waiters(Some(channel), Some(payload));
         }
         if publisher.congestion_id != self.congestion_id {
-            *publisher = Publisher { congestion_id: self.congestion_id, work: 0 };
+            *publisher = Publisher { congestion_id: self.congestion_id, work: 0, ..*publisher };
         }
         for &(core, count) in &audience.cores {
             let outbox = &mut self.outboxes[core];
             let work = outbox.push((kind, channel), payload, count, self.limits);
+            if core == self.core {
+                publisher.last_local = Some(outbox.backlog.generations.current());
+            }
             if outbox.work() > self.limits.work {
                 self.congested_core.get_or_insert(core);
                 publisher.work += work;
@@ -518,10 +523,14 @@ impl Router {
         self.outboxes[self.core].backlog.generations.current()
     }
 
-    /// Returns true once the fan-out of this core has processed all messages of `generation`. Call it
-    /// in each event loop iteration until then.
-    pub fn poll_delivered(&self, generation: Generation) -> bool {
-        self.outboxes[self.core].backlog.generations.poll_drained(generation)
+    /// Returns true once the fan-out of this core has processed all messages of `generation`. While the core
+    /// is congested, that may take long, so only the messages of `publisher` count. Call it in each event loop
+    /// iteration until then.
+    pub fn poll_delivered(&self, generation: Generation, publisher: Publisher) -> bool {
+        let outbox = &self.outboxes[self.core];
+        let is_congested = outbox.work() > self.limits.work;
+        let awaited = if is_congested { publisher.last_local } else { Some(generation) };
+        awaited.is_none_or(|it| outbox.backlog.generations.poll_drained(it))
     }
 
     /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command

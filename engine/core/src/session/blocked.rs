@@ -125,7 +125,6 @@ impl<H: Host> Session<H> {
                     }
                     let Some(done) = self.send_attempt(host, request) else { break };
                     let reply = self.publish_attached(host, &done.result);
-                    host.count_if_error(reply);
                     blocked.command.on_reply(reply);
                     hold = done.hold;
                 }
@@ -179,6 +178,7 @@ impl<H: Host> Session<H> {
             host.on_timeout(&mut blocked.start);
         }
         if reply.starts_with(b"-") {
+            host.count_if_error(reply);
             host.on_failed(&blocked.start);
         }
         let offset = self.replies.buffer().len();
@@ -290,9 +290,7 @@ impl<H: Host> Session<H> {
             let keys = keys.into_iter().map(<[u8]>::to_vec).collect();
             host.when_confirmed(Confirmation::Waiters(keys));
         }
-        if must_retry {
-            blocked.command.wake();
-        }
+        blocked.command.on_joined(must_retry);
         (blocked.ticket, self.client.is_blocked) = (Some(ticket), true);
         host.context_mut()
             .blocked

@@ -39,11 +39,14 @@ pub fn deliver_part<H: Host>(
     part: PartOutcome,
     mut bytes: &[u8],
 ) {
-    if part == PartOutcome::Failed {
-        host.count_error(bytes);
-    } else {
+    if part != PartOutcome::Failed {
         bytes = publish_attached(host, session.as_deref_mut(), bytes);
-        host.count_if_error(bytes);
+    }
+    // A blocking command counts only the error that it passes on.
+    match part {
+        _ if sequence == ATTEMPT => {}
+        PartOutcome::Failed => host.count_error(bytes),
+        _ => host.count_if_error(bytes),
     }
     if let Some(session) = session {
         session.deliver(host, sequence, part, bytes);

@@ -537,6 +537,7 @@ impl<H: Host> Session<H> {
                 return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
             }
             if overtaking.is_some_and(Command::changes_subscriptions)
+                && self.client.multi.is_none()
                 && let Some(pause) = self.await_earlier_messages(host)
             {
                 return Some(EarlyStop::Pause(parsed.start, pause));
@@ -590,12 +591,18 @@ impl<H: Host> Session<H> {
 
     /// Returns the reason why the core cannot take this request now.
     #[inline]
-    fn backpressure(&self, host: &mut H, parsed: &ParsedRequest) -> Option<Pause> {
+    fn backpressure(&mut self, host: &mut H, parsed: &ParsedRequest) -> Option<Pause> {
         if host.core().budget().is_spent() {
             return Some(Pause::Yield);
         }
         let command = parsed.command?;
         let resets = command.has(Flag::Resets) && command.accepts_arity(parsed.arguments.len());
+        if self.client.subscription_counts != [0; _]
+            && (resets || command.name == "quit")
+            && let Some(pause) = self.await_earlier_messages(host)
+        {
+            return Some(pause);
+        }
         if resets && host.subscriptions().unsubscribe_some(self.client.id) {
             return Some(Pause::Yield);
         }

@@ -67,7 +67,7 @@ impl<H: Host> Session<H> {
             received_bytes,
             are_delivered: false,
         });
-        earlier.are_delivered = host.router().poll_delivered(earlier.generation);
+        earlier.are_delivered = host.router().poll_delivered(earlier.generation, self.publisher);
         (!earlier.are_delivered).then_some(Pause::Yield)
     }
 
@@ -78,6 +78,7 @@ impl<H: Host> Session<H> {
         host: &mut H,
         command: &Command,
         names: &[&[u8]],
+        is_last: bool,
     ) -> Option<usize> {
         let (mut replies, old_counts) = (Vec::new(), self.client.subscription_counts);
         let result = self.change_subscriptions(host, command, names, &mut replies);
@@ -88,6 +89,10 @@ impl<H: Host> Session<H> {
         {
             let reply_position = self.defer_reply(host, Gather::One, 1, names);
             host.when_confirmed(Confirmation::Reply(reply_position));
+            // A later request may cause a message on another node, which must know of the subscription.
+            if is_subscription && is_last {
+                self.barrier = Some(reply_position.sequence);
+            }
         }
         self.replies.buffer().extend(replies);
         result.unwrap_or_else(|failure| {

@@ -439,7 +439,7 @@ impl<H: Host> Session<H> {
     ) -> Option<usize> {
         let count = match command.run {
             Run::Subscribe(_) | Run::Unsubscribe(_) => {
-                self.run_subscription_step(host, command, args)?
+                self.run_subscription_step(host, command, args, args.len() == remaining)?
             }
             _ => self.process_keys(host, command, args, sequence),
         };
