@@ -58,6 +58,7 @@ RUNS = dict(
     shapes=lambda: script("shapes", directory, binary, "valkey-server", "hot counters"),
     slots=slots,
     slow_links=lambda: run("unshare", "--net", sys.executable, BENCH / "slow_links.py", directory, binary, 200),
+    strings=lambda: script("strings", directory, binary, 0.01),
     subscribers=lambda: script("subscribers", binary, "scripts"),
     summarize=summarize,
     suspension=lambda: script("suspension", directory, binary),

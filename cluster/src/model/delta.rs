@@ -17,10 +17,12 @@
 //!
 //! The last kind covers the offset table of a slotted page, which an insertion changes throughout.
 //! Compare Percival, "Naive differences of executable code" (2003).
+//!
+//! The body can instead consist of the [operations](edits) that have changed the value.
 
 use std::ops::Range;
 
-use super::{NodeId, Timestamp, Version};
+use super::{NodeId, Timestamp, Version, edits};
 
 /// A shorter value is not worth a delta.
 pub const VALUE_BYTES_MIN: usize = 256;
@@ -101,6 +103,9 @@ pub fn apply(delta: &[u8], value: &mut Vec<u8>, bytes_max: usize) -> Option<()> 
 
 /// Like [`apply`], for a delta without its version.
 pub fn apply_body(mut body: &[u8], value: &mut Vec<u8>, bytes_max: usize) -> Option<()> {
+    if let Some(operations) = body.strip_prefix(&edits::TAG) {
+        return edits::apply(operations, value).filter(|()| value.len() <= bytes_max);
+    }
     let delta = &mut body;
     let len = take_number(delta).filter(|len| *len <= bytes_max)?;
     let old = if value.len() <= MOVABLE_BYTES_MAX { value.clone() } else { Vec::new() };
@@ -133,7 +138,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<usize> {
     Some(digits.rfold(0, |number, byte| number << 7 | usize::from(byte & 0x7f)))
 }
 
-pub(super) struct Writer<'a> {
+struct Writer<'a> {
     out: &'a mut Vec<u8>,
     /// The end of the last edit.
     end: usize,
@@ -143,21 +148,9 @@ impl<'a> Writer<'a> {
     fn new(base: Version, len: usize, out: &'a mut Vec<u8>) -> Self {
         out.clear();
         out.extend(encode_version(base));
-        Self::body(len, out)
-    }
-
-    /// Appends the body for a value of `len` bytes to `out`.
-    #[inline]
-    pub(super) fn body(len: usize, out: &'a mut Vec<u8>) -> Self {
         let mut writer = Self { out, end: 0 };
         writer.number(len);
         writer
-    }
-
-    /// Returns the length of the buffer.
-    #[inline]
-    pub(super) const fn len(&self) -> usize {
-        self.out.len()
     }
 
     /// Appends the low `len` bytes of `word`, at most 8. A copy of fixed length needs no call.
@@ -199,7 +192,7 @@ impl<'a> Writer<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn literal(&mut self, new: &[u8], range: Range<usize>) {
+    fn literal(&mut self, new: &[u8], range: Range<usize>) {
         if range.is_empty() {
             return;
         }
@@ -213,7 +206,7 @@ impl<'a> Writer<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn copy(&mut self, Match { range, from, addend }: &Match) {
+    fn copy(&mut self, Match { range, from, addend }: &Match) {
         if (*from, *addend) != (range.start, 0) {
             self.edit(range, if *addend == 0 { MOVE } else { MOVE_AND_ADD });
             self.number(*from);
@@ -236,10 +229,10 @@ const fn short_number(number: usize) -> Option<(u64, usize)> {
 }
 
 /// A range of the new value that follows from the bytes at `from` in the old one.
-pub(super) struct Match {
-    pub(super) range: Range<usize>,
-    pub(super) from: usize,
-    pub(super) addend: u16,
+struct Match {
+    range: Range<usize>,
+    from: usize,
+    addend: u16,
 }
 
 struct Search<'a> {

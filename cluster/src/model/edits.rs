@@ -1,238 +1,337 @@
-//! Tracks how a value differs from its *base* while it is edited, so that its [delta](super::delta)
-//! needs no search.
+//! The *edits* of a value: the operations that have changed it since its *base*, in order. They are the
+//! body of a [delta](super::delta), which therefore needs no search.
 //!
 //! ```text
-//!   base   | a a a a | b b b b b b |
-//!               |           \
-//!   value  | a a a a | n e w | b b b b b b |
+//!   edits    | 0x80 | 0 | operation | operation | ... |
+//!   replace  | 1 | offset, 2 | old length, 2 | length, 2 | bytes |
+//!   word     | 2 | offset, 2 | bytes, 8 |
+//!   tail     | 3 | bytes, 4 |
+//!   splice   | 4 | index, 2 | removed cells, 2 | count, 2 | end offset of each cell, 2 | cells |
+//!   part     | 5 | offset, 2 | length, 2 | operations |
+//!
+//!   slotted page  | any, 1 | cell count, 2 | end offset of each cell, 2 | cells |
 //! ```
 //!
-//! This is a piece table (Crowley, "Data structures for text sequences", 1998). It lists only the *runs*
-//! that come from the base. All other bytes are new, and are read from the value when it is encoded.
+//! Integers are little-endian. `replace` changes a range, `word` eight bytes, and `tail` the last four.
+//! `splice` replaces cells of a slotted page, and moves all bytes that follow them. The offsets of the
+//! operations in a `part` are relative to its own. No other body starts with these two bytes, because they
+//! encode the length 0.
 //!
-//! # Invariants
-//!
-//! - The runs are sorted, do not overlap, and are not empty.
-//! - A run with an addend consists of whole 16-bit words.
-//! - Dropping any run keeps the description correct, and only makes the delta longer.
+//! This is physiological logging: Gray and Reuter, "Transaction Processing" (1993), section 10.3.6.
 
 use std::ops::Range;
 
-use super::delta::{MOVABLE_BYTES_MAX, Match, Writer, common_prefix};
+use super::delta::common_prefix;
 
-/// A value with more runs counts as new. This bounds the cost of an edit.
-const RUN_COUNT_MAX: usize = 48;
+/// Offsets and lengths must not exceed this.
+pub const OFFSET_MAX: usize = u16::MAX as usize;
+/// The bytes before the offsets of a slotted page.
+pub const PAGE_HEADER_BYTES: usize = 3;
 
-/// Bytes that move within a value, or from one value into another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
-    from: u32,
-    to: u32,
-    len: u32,
-    addend: u16,
+pub(super) const TAG: [u8; 2] = [0x80, 0];
+const REPLACE: u8 = 1;
+const WORD: u8 = 2;
+const TAIL: u8 = 3;
+const SPLICE: u8 = 4;
+const PART: u8 = 5;
+
+/// Encodes the low 16 bits of a number.
+#[inline(always)]
+#[must_use]
+pub const fn short(number: usize) -> [u8; 2] {
+    let [low, high, ..] = number.to_le_bytes();
+    [low, high]
 }
 
-impl Run {
-    /// Describes the bytes of `source` at their new offset `to`. All offsets must be below 4 GiB.
-    #[inline(always)]
-    #[must_use]
-    #[expect(clippy::cast_possible_truncation, reason = "a value has less than 4 GiB")]
-    pub const fn new(source: Range<usize>, to: usize) -> Self {
-        let len = source.end.saturating_sub(source.start) as u32;
-        Self { from: source.start as u32, to: to as u32, len, addend: 0 }
-    }
-
-    /// Adds a number to each little-endian 16-bit word of the run, whose length must be even.
-    #[inline(always)]
-    #[must_use]
-    pub const fn with_addend(self, addend: u16) -> Self {
-        Self { addend, ..self }
-    }
-
-    /// Returns the part of this run that `next` moves on, as one run from the first value to the last.
-    #[inline(always)]
-    fn then(self, next: Self) -> Option<Self> {
-        let (start, end) = (self.to.max(next.from), (self.to + self.len).min(next.from + next.len));
-        if start >= end {
-            return None;
-        }
-        let (own_offset, next_offset, len) = (start - self.to, start - next.from, end - start);
-        let cuts_word = |run: Self, offset: u32| run.addend != 0 && (offset | len) & 1 == 1;
-        if cuts_word(self, own_offset) || cuts_word(next, next_offset) {
-            return None;
-        }
-        let addend = self.addend.wrapping_add(next.addend);
-        Some(Self { from: self.from + own_offset, to: next.to + next_offset, len, addend })
-    }
+/// Decodes the result of [`short`].
+#[inline(always)]
+#[must_use]
+pub const fn offset(bytes: [u8; 2]) -> usize {
+    u16::from_le_bytes(bytes) as usize
 }
 
-/// The parts of a value that come from its base. By default there are none.
+/// Consecutive cells of a slotted page.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cells<'a> {
+    /// The offset of the first cell among all cells of its page.
+    pub start: usize,
+    /// The offset after each cell, in the same terms.
+    pub ends: &'a [[u8; 2]],
+    /// The contents of these cells.
+    pub bytes: &'a [u8],
+}
+
+/// The operations that turn a base into a value. The default has no base, and records nothing.
+///
+/// Recording takes time linear in the new bytes. Arguments above [`OFFSET_MAX`] make the result invalid.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Edits {
-    runs: Vec<Run>,
+    bytes: Vec<u8>,
 }
 
 impl Clone for Edits {
     fn clone(&self) -> Self {
-        Self { runs: self.runs.clone() }
+        Self { bytes: self.bytes.clone() }
     }
 
     fn clone_from(&mut self, source: &Self) {
-        self.runs.clone_from(&source.runs);
+        self.bytes.clone_from(&source.bytes);
     }
 }
 
 impl Edits {
-    /// Returns true if the whole value is new.
+    /// Returns true if the value has a base.
     #[inline]
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+    pub const fn has_base(&self) -> bool {
+        !self.bytes.is_empty()
+    }
+
+    /// Returns true if the value has a base, and has been changed since.
+    #[inline]
+    #[must_use]
+    pub const fn has_operations(&self) -> bool {
+        self.bytes.len() > TAG.len()
+    }
+
+    /// Returns the body of the delta, which is empty without a base.
+    #[inline]
+    #[must_use]
+    pub fn body(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Makes the current value the base.
+    #[inline]
+    pub fn start(&mut self) {
+        self.bytes.clear();
+        self.bytes.extend_from_slice(&TAG);
     }
 
     /// Declares the whole value new.
     #[inline]
     pub fn clear(&mut self) {
-        self.runs.clear();
+        self.bytes.clear();
     }
 
-    /// Adds a run of the base, which must follow all others in the value.
-    #[inline]
-    pub fn push(&mut self, run: Run) {
-        match self.runs.last_mut() {
-            _ if run.len == 0 => {}
-            Some(last)
-                if (last.from + last.len, last.to + last.len, last.addend)
-                    == (run.from, run.to, run.addend) =>
-            {
-                last.len += run.len;
+    #[inline(always)]
+    fn push<const N: usize>(&mut self, operation: [u8; N], operand: &[u8]) {
+        if self.has_base() {
+            self.bytes.extend_from_slice(&operation);
+            if !operand.is_empty() {
+                self.bytes.extend_from_slice(operand);
             }
-            _ => self.runs.push(run),
         }
     }
 
-    /// Adds the common prefix and suffix of `old`, which is at `from` in the base, and `new`, which is at
-    /// `to` in the value. Takes linear time in their length.
+    /// Records that `new` replaces a range.
     #[inline]
-    pub fn push_common(&mut self, (old, from): (&[u8], usize), (new, to): (&[u8], usize)) {
+    pub fn replace(&mut self, range: Range<usize>, new: &[u8]) {
+        let [[a, b], [c, d], [e, f]] = [short(range.start), short(range.len()), short(new.len())];
+        self.push([REPLACE, a, b, c, d, e, f], new);
+    }
+
+    /// Records that `new` replaces `old`, which is at offset `at`. Omits most bytes that are equal.
+    #[inline]
+    pub fn replace_changed(&mut self, at: usize, old: &[u8], new: &[u8]) {
+        if old.len() != new.len() || old.len() < 8 {
+            return self.replace_middle(at, old, new);
+        }
+        let words = old.as_chunks::<8>().0.iter().zip(new.as_chunks().0).zip((at..).step_by(8));
+        words
+            .filter(|((old, new), _)| old != new)
+            .for_each(|((_, new), at)| self.set_word(at, *new));
+        if let (Some(old), Some(last)) = (old.last_chunk::<8>(), new.last_chunk())
+            && old != last
+            && !new.len().is_multiple_of(8)
+        {
+            self.set_word(at + new.len() - 8, *last);
+        }
+    }
+
+    fn replace_middle(&mut self, at: usize, old: &[u8], new: &[u8]) {
         let prefix = common_prefix(old, new);
-        self.push(Run::new(from..from + prefix, to));
-        let suffix = common_suffix(&old[prefix..], &new[prefix..]);
-        self.push(Run::new(from + old.len() - suffix..from + old.len(), to + new.len() - suffix));
+        let (old, new) = (&old[prefix..], &new[prefix..]);
+        let suffix = old.iter().rev().zip(new.iter().rev()).take_while(|(a, b)| a == b).count();
+        if old.len().max(new.len()) > suffix {
+            self.replace(at + prefix..at + prefix + old.len() - suffix, &new[..new.len() - suffix]);
+        }
     }
 
-    /// Adds the runs of a part of the value that has the same base, and begins at offset `to`.
+    /// Records that eight bytes are overwritten.
     #[inline]
-    pub fn push_part(&mut self, part: &Self, to: usize) {
-        let shift = Run::new(0..0, to).to;
-        for run in &part.runs {
-            self.push(Run { to: run.to + shift, ..*run });
-        }
+    pub fn set_word(&mut self, at: usize, [a, b, c, d, e, f, g, h]: [u8; 8]) {
+        let [low, high] = short(at);
+        self.push([WORD, low, high, a, b, c, d, e, f, g, h], &[]);
     }
 
-    /// Records a change of the value that keeps only the bytes of `moves`, which are sorted by their
-    /// targets. Takes time proportional to the product of their number and that of the runs.
+    /// Records that the last four bytes are overwritten.
     #[inline]
-    pub fn apply(&mut self, moves: &[Run]) {
-        let count = self.runs.len();
-        if count == 0 || count > RUN_COUNT_MAX {
-            return self.clear();
-        }
-        for next in moves {
-            for index in 0..count {
-                if let Some(run) = self.runs[index].then(*next) {
-                    self.runs.push(run);
-                }
-            }
-        }
-        self.runs.drain(..count);
+    pub fn set_tail(&mut self, [a, b, c, d]: [u8; 4]) {
+        self.push([TAIL, a, b, c, d], &[]);
     }
 
-    /// Like [`Edits::apply`], for edits whose base is the current value.
+    /// Records a call of [`splice`] on the page at the start of the value.
+    #[inline(always)]
+    pub fn splice(&mut self, range: Range<usize>, new: Cells<'_>) {
+        let [[a, b], [c, d], [e, f]] =
+            [short(range.start), short(range.len()), short(new.ends.len())];
+        self.push([SPLICE, a, b, c, d, e, f], &[]);
+        if let Some((_, ends)) = new.ends.split_last() {
+            ends.iter().for_each(|end| self.push(short(offset(*end).wrapping_sub(new.start)), &[]));
+            self.push(short(new.bytes.len()), new.bytes);
+        }
+    }
+
+    /// Adds the edits of the part of the value that begins at offset `at`. They must have
+    /// neither a part nor a tail.
+    #[inline]
+    pub fn push_part(&mut self, at: usize, part: &Self) {
+        if part.has_operations() {
+            let operations = &part.bytes[TAG.len()..];
+            let ([a, b], [c, d]) = (short(at), short(operations.len()));
+            self.push([PART, a, b, c, d], operations);
+        }
+    }
+
+    /// Adds edits whose base is the current value.
     #[inline]
     pub fn compose(&mut self, later: &Self) {
-        self.apply(&later.runs);
-    }
-
-    /// Records that the bytes of `range` are overwritten.
-    #[inline]
-    pub fn overwrite(&mut self, range: Range<usize>) {
-        let Run { from: start, len, .. } = Run::new(range, 0);
-        let end = start + len;
-        let Some(index) = self.runs.iter().position(|it| it.to + it.len > start) else { return };
-        let run = self.runs[index];
-        if run.to >= end {
-            return;
-        }
-        if run.addend == 0 && run.to < start && end < run.to + run.len {
-            let offset = end - run.to;
-            self.runs[index].len = start - run.to;
-            let rest = Run { from: run.from + offset, to: end, len: run.len - offset, addend: 0 };
-            self.runs.insert(index + 1, rest);
-            if self.runs.len() > RUN_COUNT_MAX {
-                self.clear();
-            }
-        } else {
-            let after = Run { from: end, to: end, len: u32::MAX - end, addend: 0 };
-            self.apply(&[Run { from: 0, to: 0, len: start, addend: 0 }, after]);
+        match later.bytes.get(TAG.len()..) {
+            Some(operations) => self.push([], operations),
+            None => self.clear(),
         }
     }
 
-    /// Appends the body of the delta that turns a base of `base_len` bytes into `value`. Returns false,
-    /// leaving a part of it, if it would exceed `bytes_max`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a run lies outside the base or the value.
-    #[inline]
-    pub fn encode(
-        &self,
-        base_len: usize,
-        value: &[u8],
-        bytes_max: usize,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        let limit = out.len() + bytes_max;
-        let mut writer = Writer::body(value.len(), out);
-        let (may_move, mut end) = (base_len <= MOVABLE_BYTES_MAX, 0);
-        for run in &self.runs {
-            let (from, to, len) = (run.from as usize, run.to as usize, run.len as usize);
-            assert!(from + len <= base_len, "the edits fit their base");
-            let is_in_place = (from, run.addend) == (to, 0);
-            if !is_in_place && !may_move {
-                continue;
-            }
-            if to > end {
-                if writer.len() + (to - end) > limit {
-                    return false;
-                }
-                writer.literal(value, end..to);
-            }
-            end = to + len;
-            writer.copy(&Match { range: to..end, from, addend: run.addend });
-        }
-        let rest = value.len().checked_sub(end).expect("the edits fit their value");
-        if writer.len() + rest > limit {
-            return false;
-        }
-        writer.literal(value, end..value.len());
-        writer.len() <= limit
+    /// Turns the base in `value` into the new value. Each operation that changes the length moves the rest
+    /// of the value. Returns `None`, and leaves an arbitrary value, if the edits do not fit it.
+    #[inline(always)]
+    pub fn apply(&self, value: &mut Vec<u8>) -> Option<()> {
+        apply(self.bytes.get(TAG.len()..)?, value)
     }
 }
 
-/// Returns the number of equal bytes at the end.
-#[inline]
-fn common_suffix(a: &[u8], b: &[u8]) -> usize {
-    let words = a.as_rchunks::<8>().1.iter().rev().zip(b.as_rchunks::<8>().1.iter().rev());
-    let mut len = 0;
-    for (a, b) in words {
-        let difference = u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b);
-        len += difference.leading_zeros() as usize / 8;
-        if difference != 0 {
-            break;
+/// Applies operations that may be malformed. The value grows by less than their size.
+#[inline(always)]
+pub(super) fn apply(mut operations: &[u8], value: &mut Vec<u8>) -> Option<()> {
+    // The offset of the current part, and the length of the operations after it.
+    let (mut part_origin, mut part_end) = (0, 0);
+    while let Some((&kind, rest)) = operations.split_first() {
+        let origin = if operations.len() > part_end { part_origin } else { 0 };
+        operations = match (kind, rest) {
+            (TAIL, &[a, b, c, d, ref rest @ ..]) => {
+                *value.last_chunk_mut()? = [a, b, c, d];
+                rest
+            }
+            (WORD, [low, high, rest @ ..]) => {
+                let (word, rest) = rest.split_first_chunk::<8>()?;
+                *value.get_mut(origin + offset([*low, *high])..)?.first_chunk_mut()? = *word;
+                rest
+            }
+            (SPLICE, &[a, b, c, d, e, f, ref rest @ ..]) => {
+                let (ends, rest) = rest.split_at_checked(2 * offset([e, f]))?;
+                let (ends, first) = (ends.as_chunks().0, offset([a, b]));
+                let (bytes, rest) =
+                    rest.split_at_checked(ends.last().map_or(0, |it| offset(*it)))?;
+                splice(
+                    value,
+                    origin,
+                    first..first + offset([c, d]),
+                    Cells { start: 0, ends, bytes },
+                )?;
+                rest
+            }
+            (REPLACE, &[a, b, c, d, e, f, ref rest @ ..]) => {
+                let (new, rest) = rest.split_at_checked(offset([e, f]))?;
+                let start = origin + offset([a, b]);
+                replace(value, start..start + offset([c, d]), new)?;
+                rest
+            }
+            (PART, &[a, b, c, d, ref rest @ ..]) => {
+                (part_origin, part_end) = (offset([a, b]), rest.len().checked_sub(offset([c, d]))?);
+                rest
+            }
+            _ => return None,
+        };
+    }
+    Some(())
+}
+
+fn replace(value: &mut Vec<u8>, range: Range<usize>, new: &[u8]) -> Option<()> {
+    match value.get_mut(range.clone())? {
+        old if old.len() == new.len() => old.copy_from_slice(new),
+        _ => _ = value.splice(range, new.iter().copied()),
+    }
+    Some(())
+}
+
+/// Replaces the cells in `range` of the slotted page at offset `origin`, in time linear in the rest of the
+/// value. Returns `None`, and changes nothing, if they do not exist or the offsets would overflow.
+pub fn splice(
+    value: &mut Vec<u8>,
+    origin: usize,
+    range: Range<usize>,
+    new: Cells<'_>,
+) -> Option<()> {
+    let [_, low, high, rest @ ..] = value.get(origin..)? else { return None };
+    let (old_count, old_len) = (offset([*low, *high]), value.len());
+    let (ends, cells) = rest.split_at_checked(2 * old_count)?;
+    let ends = ends.as_chunks().0;
+    let start_of = |index: usize| Some(ends.get(..index)?.last().map_or(0, |it| offset(*it)));
+    let start = start_of(range.start)?;
+    let old_bytes = cells.get(start..start_of(range.end)?)?.len();
+    let (count, table) = (old_count - range.len() + new.ends.len(), origin + PAGE_HEADER_BYTES);
+    let (old_at, at) = (table + 2 * old_count + start, table + 2 * count + start);
+    let (suffix, suffix_to) = (old_at + old_bytes..old_len, at + new.bytes.len());
+    let len = Some(suffix_to + suffix.len()).filter(|len| len - origin <= OFFSET_MAX)?;
+    if len > old_len {
+        value.resize(len, 0);
+    }
+    // The later offsets and the earlier cells move together.
+    let middle = table + 2 * range.end..old_at;
+    let middle_to = at - middle.len();
+    if count < old_count {
+        value.copy_within(middle.clone(), middle_to);
+    }
+    if suffix.start != suffix_to {
+        value.copy_within(suffix, suffix_to);
+    }
+    if count > old_count {
+        value.copy_within(middle, middle_to);
+    }
+    if at < suffix_to {
+        value[at..suffix_to].copy_from_slice(new.bytes);
+    }
+    value.truncate(len);
+    value[table - 2..table].copy_from_slice(&short(count));
+    let ends = &mut value[table..].as_chunks_mut().0[range.start..count];
+    let (added, later) = ends.split_at_mut(new.ends.len());
+    let shift = start.wrapping_sub(new.start);
+    match (added, new.ends) {
+        ([], _) => {}
+        ([end], [source]) => *end = short(offset(*source).wrapping_add(shift)),
+        (added, _) => {
+            added.copy_from_slice(new.ends);
+            add_to_all(added, shift);
         }
     }
-    len
+    add_to_all(later, new.bytes.len().wrapping_sub(old_bytes));
+    Some(())
+}
+
+/// Adds the low 16 bits of `addend` to offsets.
+#[inline(always)]
+fn add_to_all(offsets: &mut [[u8; 2]], addend: usize) {
+    let addend = u16::from_le_bytes(short(addend));
+    let add = |it: [u8; 2]| u16::from_le_bytes(it).wrapping_add(addend).to_le_bytes();
+    // Blocks of one vector leave less to the scalar loop than those that the compiler would choose.
+    let (blocks, rest) = offsets.as_chunks_mut::<8>();
+    for block in blocks {
+        *block = block.map(add);
+    }
+    for offset in rest {
+        *offset = add(*offset);
+    }
 }
 
 #[cfg(test)]
@@ -240,66 +339,71 @@ mod tests {
     use fastrand::Rng;
 
     use super::*;
-    use crate::model::delta;
+    use crate::model::delta::apply_body;
 
-    fn random(rng: &mut Rng, len: usize) -> Vec<u8> {
-        (0..len).map(|_| rng.u8(..)).collect()
+    fn bytes(rng: &mut Rng, len: usize) -> Vec<u8> {
+        (0..len).map(|_| rng.u8(..3)).collect()
     }
 
-    /// Makes one random change, and records it.
-    fn change(rng: &mut Rng, value: &mut Vec<u8>, edits: &mut Edits) {
-        let start = rng.usize(..=value.len());
-        let (end, len) = (value.len().min(start + rng.usize(..30)), value.len());
-        match rng.u8(..4) {
-            0 => {
-                value[start..end].copy_from_slice(&random(rng, end - start));
-                edits.overwrite(start..end);
-            }
-            1 => {
-                let (end, addend) = (end - (end - start) % 2, rng.u16(..));
-                for word in value[start..end].as_chunks_mut().0 {
-                    *word = u16::from_le_bytes(*word).wrapping_add(addend).to_le_bytes();
-                }
-                let added = Run::new(start..end, start).with_addend(addend);
-                edits.apply(&[Run::new(0..start, 0), added, Run::new(end..len, end)]);
-            }
-            kind => {
-                let (old, added) = (value.clone(), rng.usize(..30));
-                value.splice(start..end, random(rng, added));
-                if kind == 2 {
-                    edits.apply(&[Run::new(0..start, 0), Run::new(end..len, start + added)]);
-                } else {
-                    let mut later = Edits::default();
-                    later.push_common((&old, 0), (value, 0));
-                    edits.compose(&later);
-                }
-            }
+    fn page(cells: &[Vec<u8>]) -> Vec<u8> {
+        let ends = cells.iter().scan(0, |end, cell| {
+            *end += cell.len();
+            Some(short(*end))
+        });
+        let table: Vec<u8> = ends.flatten().collect();
+        [&[7], &short(cells.len())[..], &table, &cells.concat()].concat()
+    }
+
+    /// A value is a head, a page and a tail. Returns a base, a later value and the edits between them.
+    fn history(rng: &mut Rng) -> (Vec<u8>, Vec<u8>, Edits) {
+        let cells = |rng: &mut Rng| -> Vec<_> {
+            (0..rng.usize(..5)).map(|_| vec![rng.u8(..); rng.usize(1..9)]).collect()
+        };
+        let (mut head, mut model, mut tail) = (bytes(rng, 20), cells(rng), [0; 4]);
+        let base = [&head[..], &page(&model), &tail].concat();
+        let [mut all, mut step, mut part] = [(); 3].map(|()| Edits::default());
+        all.start();
+        for _ in 0..6 {
+            step.start();
+            part.start();
+            let (new, first) = (cells(rng), rng.usize(..=model.len()));
+            let (range, source) = (first..rng.usize(first..=model.len()), page(&new));
+            let (ends, contents) = source[PAGE_HEADER_BYTES..].split_at(2 * new.len());
+            part.splice(
+                range.clone(),
+                Cells { start: 0, ends: ends.as_chunks().0, bytes: contents },
+            );
+            model.splice(range, new);
+            step.push_part(head.len(), &part);
+            let len = if rng.bool() { head.len() } else { rng.usize(..30) };
+            let new_head = bytes(rng, len);
+            step.replace_changed(0, &head, &new_head);
+            (head, tail) = (new_head, rng.u32(..).to_le_bytes());
+            step.set_tail(tail);
+            all.compose(&step);
+        }
+        (base, [&head[..], &page(&model), &tail].concat(), all)
+    }
+
+    #[test]
+    fn edits_turn_the_base_into_the_value() {
+        for seed in 0..500 {
+            let (mut base, value, edits) = history(&mut Rng::with_seed(seed));
+            assert_eq!(apply_body(edits.body(), &mut base, usize::MAX), Some(()));
+            assert_eq!(base, value);
         }
     }
 
     #[test]
-    fn delta_reproduces_any_sequence_of_edits() {
-        let (mut rng, mut delta_bytes) = (Rng::with_seed(1), 0);
-        for round in 0..5_000 {
-            let len = if round % 500 == 0 { 2 * MOVABLE_BYTES_MAX } else { 300 };
-            let mut base = random(&mut rng, len);
-            let (mut value, mut edits, mut body) = (base.clone(), Edits::default(), Vec::new());
-            edits.push(Run::new(0..len, 0));
-            for _ in 0..if round % 50 == 1 { 100 } else { rng.u8(..6) } {
-                change(&mut rng, &mut value, &mut edits);
-            }
-            assert!(edits.encode(len, &value, 1 << 20, &mut body));
-            assert!(delta::apply_body(&body, &mut base, 1 << 20).is_some() && base == value);
-            delta_bytes += if len == 300 { body.len() } else { 0 };
+    fn damaged_edits_cause_no_panic() {
+        for seed in 0..5_000 {
+            let rng = &mut Rng::with_seed(seed);
+            let (mut base, _, edits) = history(rng);
+            let (mut body, len) = (edits.body().to_vec(), base.len());
+            let damaged = if rng.bool() { &mut body[TAG.len()..] } else { &mut base[..] };
+            damaged[rng.usize(..damaged.len())] = if rng.bool() { rng.u8(..8) } else { rng.u8(..) };
+            apply_body(&body, &mut base, usize::MAX);
+            assert!(base.len() <= len + body.len());
         }
-        assert!(delta_bytes < 5_000 * 80, "{delta_bytes}");
-    }
-
-    #[test]
-    fn long_delta_is_refused() {
-        let mut edits = Edits::default();
-        edits.push(Run::new(0..100, 0));
-        assert!(edits.encode(100, &[1; 110], 20, &mut Vec::new()));
-        assert!(!edits.encode(100, &[1; 130], 20, &mut Vec::new()));
     }
 }

@@ -46,7 +46,8 @@ pub enum ValueType {
     Hash = 1,
     /// A value of another type with a trailer. Only release 0.2.0 wrote it, for `GRIDKV ONCE`.
     Legacy = 2,
-    /// The root of a list, set, sorted set, stream or large hash, or one of its hidden records.
+    /// The root of a list, set, sorted set, stream, large hash or string in pages, or one of its hidden
+    /// records.
     Collection = 3,
 }
 

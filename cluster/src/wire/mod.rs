@@ -74,6 +74,9 @@ pub const VERSION_MISSED: u16 = 27;
 /// The first version in which collections have content versions, and a watch names the tombstone of its key.
 pub const VERSION_WATCHES: u16 = 27;
 
+/// The first version in which a string can have pages.
+pub const VERSION_PAGED_STRINGS: u16 = 27;
+
 /// The first version in which the topology records the flush of one database.
 pub const VERSION_FLUSHDB: u16 = 27;
 

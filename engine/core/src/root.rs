@@ -37,11 +37,13 @@ pub enum Kind {
     SortedSet,
     Stream,
     Hash,
+    String,
 }
 
 impl Kind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 5] = [Self::List, Self::Set, Self::SortedSet, Self::Stream, Self::Hash];
+    pub const ALL: [Self; 6] =
+        [Self::List, Self::Set, Self::SortedSet, Self::Stream, Self::Hash, Self::String];
 
     /// Returns the kind of the collection that has this root record.
     #[inline]
@@ -51,7 +53,7 @@ impl Kind {
 
     /// Returns the Redis name of the type.
     pub const fn name(self) -> &'static str {
-        ["list", "set", "zset", "stream", "hash"][self as usize - 1]
+        ["list", "set", "zset", "stream", "hash", "string"][self as usize - 1]
     }
 }
 
@@ -69,7 +71,7 @@ pub(crate) struct Id {
     pub(crate) serial: u32,
 }
 
-pub(crate) type PageKey = [u8; 28];
+pub(crate) type PageKey = [u8; hidden::PAGE_KEY_BYTES];
 
 impl Id {
     fn take(bytes: &mut &[u8]) -> Option<Self> {

@@ -53,11 +53,12 @@ pub enum Change {
         /// The expiry time of the key.
         expires_at: Option<WallTime>,
     },
-    /// A list, set, sorted set, stream or large hash has changed. Its elements are not included.
+    /// A list, set, sorted set, stream or large hash has changed, or a part of a string above 32 KiB. Its
+    /// contents are not included.
     Collection {
         /// The key.
         key: Vec<u8>,
-        /// The type, as `TYPE` reports it: `list`, `set`, `zset`, `stream` or `hash`.
+        /// The type, as `TYPE` reports it: `list`, `set`, `zset`, `stream`, `hash` or `string`.
         type_name: &'static str,
         /// The version of the write.
         version: Version,

@@ -51,7 +51,9 @@ pub use self::key_range::{KeyOrder, KeyRange};
 pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, LossPolicy, Options, Tombstones};
-pub use self::record::{Applied, Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
+pub use self::record::{
+    Applied, Entry, LentEdit, LentEdits, Patch, Record, SHARED_VALUE_BYTES_MIN,
+};
 pub use self::recovery_point::{Marker, RecoveryPoint, Revocable, ShardMarkers};
 pub use self::reservation::{Reservation, Reservations};
 pub use self::reserve::Reserve;
@@ -243,7 +245,8 @@ pub trait Records {
     }
 
     /// Like [`Records::apply_all`]. `edits` has an element for each mutation, which may describe how its
-    /// value differs from the stored one. A store can log that instead of the value.
+    /// value differs from the stored one. A store can log that instead of the value. The batch also
+    /// includes `lent`, whose records must have been lent since the last write or [tick](Log::tick).
     ///
     /// If the last edits of a hidden record are damaged, the store may recover an earlier version of it
     /// without an error. The caller must be able to detect that.
@@ -255,9 +258,24 @@ pub trait Records {
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         _edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
         now: WallTime,
     ) {
+        assert!(lent.records.is_empty(), "the store has lent no record");
         self.apply_all(mutations, now);
+    }
+
+    /// Returns the value of a hidden record without an expiry, if the store can later apply edits to it in
+    /// place. The caller must drop the reference before that, or else the value is copied.
+    fn lend(&self, _token: Token, _key: &[u8]) -> Option<&Rc<Vec<u8>>> {
+        None
+    }
+
+    /// Returns true if the next batch may include the edits of [lent](Records::lend) records, which need
+    /// no further admission. The arguments bound its number of records, and the total size of their keys and
+    /// new values.
+    fn has_room_for_lent(&self, _record_count: usize, _payload_bytes: usize) -> bool {
+        false
     }
 
     /// Lets several calls of [`Records::apply_all`] apply the batch that was just admitted, or returns

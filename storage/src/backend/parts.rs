@@ -16,8 +16,8 @@ pub use gridkv_cluster::{
 
 pub use super::shared::{ReadGate, SharedTable};
 pub use super::{
-    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
-    LogPosition, LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable,
+    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, LentEdits,
+    Log, LogPosition, LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable,
     Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace,
     ambassador_impl_Log, ambassador_impl_Records, ambassador_impl_Replicable,
 };

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 
 /// From this length on, in bytes, passing a value by reference is cheaper than copying it.
@@ -74,6 +75,26 @@ impl std::fmt::Debug for Patch<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Patch").field("version", &self.version).finish_non_exhaustive()
     }
+}
+
+/// The changes of [lent](super::Records::lend) records in one batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LentEdits<'a> {
+    /// Their new version, which is below the others of the batch and above every version in the store.
+    pub version: Version,
+    /// At most one for each record.
+    pub records: &'a [LentEdit<'a>],
+}
+
+/// The change of one lent record.
+#[derive(Clone, Copy, Debug)]
+pub struct LentEdit<'a> {
+    /// The token under which it was lent.
+    pub token: Token,
+    /// Their base is the lent value.
+    pub edits: &'a Edits,
+    /// The length of the new value, in bytes.
+    pub len: usize,
 }
 
 /// The result of applying a mutation.

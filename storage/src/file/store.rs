@@ -20,9 +20,9 @@ use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer, Patch,
-    ReadError, Record, Records, Reporting, Reservation, Reserve, Revocable, Stats, Step, Ticket,
-    Tombstones, apply_admitted,
+    Applied, Entry, Error, Eviction, Keyspace, LentEdits, Log, LogPosition, LogStats, Lookup,
+    Observer, Patch, ReadError, Record, Records, Reporting, Reservation, Reserve, Revocable, Stats,
+    Step, Ticket, Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk, parse_file_name};
 use crate::memory::check_size;
@@ -239,11 +239,24 @@ impl<D: Disk> Records for FileStorage<D> {
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
         now: WallTime,
     ) {
         assert_eq!(mutations.len(), edits.len(), "each mutation has an element");
         self.now = now;
-        self.apply_batch(|store| store.apply_with_edits(mutations, edits));
+        self.apply_batch(|store| store.apply_with_edits(mutations, edits, lent));
+    }
+
+    fn lend(&self, token: Token, key: &[u8]) -> Option<&Rc<Vec<u8>>> {
+        let dirty = self.dirty.get(token, key)?;
+        (dirty.meta.is_hidden && dirty.meta.expires_at.is_none()).then_some(&dirty.value)
+    }
+
+    fn has_room_for_lent(&self, record_count: usize, payload_bytes: usize) -> bool {
+        // This also covers the padding of each record.
+        let overhead_bytes = 2 * record_count * record_bytes(0);
+        let bytes = self.log.batch_bytes(payload_bytes + overhead_bytes, record_count);
+        bytes.is_some_and(|it| self.log.fits_commit(it, record_count)) && !self.log.is_short()
     }
 
     fn begin_batch(&mut self) -> bool {

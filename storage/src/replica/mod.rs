@@ -40,6 +40,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
 use std::rc::Rc;
 
+use crate::backend::LentEdits;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
@@ -518,14 +519,15 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
-    /// `edits` is empty, or as in [`Records::apply_edited`](crate::Records::apply_edited).
+    /// `edits` and `lent` are empty, or as in [`Records::apply_edited`](crate::Records::apply_edited).
     pub fn apply_all(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
         now: WallTime,
     ) {
-        self.consumers.write_all(&mut *self.store, mutations, edits, now);
+        self.consumers.write_all(&mut *self.store, mutations, edits, lent, now);
     }
 
     /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and

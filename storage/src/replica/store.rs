@@ -3,6 +3,7 @@
 use std::iter::once;
 use std::rc::Rc;
 
+use crate::backend::LentEdits;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::quorum::{Applied, RecordError, RecordStore};
@@ -85,6 +86,7 @@ impl ChangeConsumers {
         store: &mut dyn Storage,
         mutations: &[(Token, Mutation<'_>)],
         edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
         now: WallTime,
     ) {
         let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
@@ -92,12 +94,12 @@ impl ChangeConsumers {
             if edits.is_empty() {
                 store.apply_all(mutations, now);
             } else {
-                store.apply_edited(mutations, edits, now);
+                store.apply_edited(mutations, edits, lent, now);
             }
             ((), true)
         });
         for (index, (token, mutation)) in mutations.iter().enumerate() {
-            let is_edited = edits.get(index).copied().flatten().is_some_and(|it| !it.is_empty());
+            let is_edited = edits.get(index).copied().flatten().is_some_and(Edits::has_base);
             if !(is_edited && is_hidden(mutation.key)) {
                 on_applied(self.observer.as_ref(), &mut self.changes, *token, mutation);
             }

@@ -1,6 +1,7 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
 pub mod flushes;
+pub mod strings;
 pub mod transactions;
 pub mod watches;
 

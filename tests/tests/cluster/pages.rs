@@ -1,5 +1,8 @@
 //! Collections with pages in a cluster.
 
+use gridkv_cluster::wire::VERSION_PAGED_STRINGS;
+use gridkv_tests::checks::strings::{assert_string, check_long_string};
+use gridkv_tests::client::integer;
 use gridkv_tests::cluster::{Cluster, Spec, topology_len};
 use gridkv_tests::pages::{assert_members, fill};
 use gridkv_tests::wait_for;
@@ -57,4 +60,40 @@ fn pages_survive_failovers_and_a_join() {
     for member in &mut cluster.members {
         wait_for("the pages are deleted", || member.metric("gridkv_payload_bytes") == 0);
     }
+}
+
+#[test]
+fn long_string_survives_failovers() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with_long_timeout());
+    let mut model = vec![1; 50_000];
+    cluster.members[0].connect().call_ok(&[b"SET", &b"s"[..], &model]);
+    for (victim, seed) in [(0, 0), (1, 1)] {
+        check_long_string(&mut cluster.members[victim].connect(), "s", &mut model, seed);
+        cluster.members[victim].kill();
+        assert_string(&mut cluster.members[2].connect(), "s", &model);
+        cluster.members[victim].start();
+        cluster.wait_until_healthy();
+        cluster.wait_until_ready();
+    }
+}
+
+/// The size of a string in pages includes the unused part of its last one.
+#[test]
+#[ignore = "slow"]
+fn strings_stay_whole_until_the_upgrade() {
+    let mut cluster = Cluster::new(3, &Spec::file().with_long_timeout());
+    cluster.members[0].set("--protocol", &(VERSION_PAGED_STRINGS - 1).to_string());
+    cluster.start_all();
+    cluster.wait_until_ready();
+    let mut client = cluster.members[1].connect();
+    let mut is_paged = || {
+        client.cmd("SETRANGE s 40000 x");
+        integer::<u64>(&client.cmd("MEMORY USAGE s")) > 48_000
+    };
+    assert!(!is_paged());
+    assert!(cluster.members[0].terminate().success());
+    cluster.members[0].unset("--protocol");
+    cluster.members[0].start();
+    cluster.wait_until_healthy();
+    wait_for("the upgrade", is_paged);
 }

@@ -47,10 +47,12 @@ const CANDIDATE_COUNT_MAX: usize = 10;
 pub(crate) struct Fixture(&'static str, &'static str);
 
 const ABSENT: Fixture = Fixture("", "");
-const FIXTURES: [Fixture; 14] = [
+const FIXTURES: [Fixture; 15] = [
     Fixture("string bitmap generic server", "SET K 10"),
     Fixture("string bitmap generic", "SET K 10 PXAT 8000000000000"),
     Fixture("string", "SET K v"),
+    // This string has pages.
+    Fixture("string bitmap generic", "SET K 10 PXAT 8000000000000; SETRANGE K 33000 x"),
     Fixture("hyperloglog", "PFADD K x f"),
     Fixture("hash", "HSET K x 1 f 2; HPEXPIREAT K 8000000000000 FIELDS 1 f"),
     Fixture("hash", "HSET K f 1"),

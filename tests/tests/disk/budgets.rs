@@ -15,7 +15,7 @@ fn concurrent_transactions_share_their_working_memory() {
     let (_directory, data) = temp_path("data");
     let options = "--cores 2 --request-memory 64MiB";
     let mut server = ServerProcess::on_disk(&data, options);
-    server.connect().cmd("SETBIT bits 32000000 1");
+    server.connect().call_ok(&[&b"SET"[..], b"bits", &[vec![0; 4_000_000], vec![0x80]].concat()]);
     server.terminate();
     let server = ServerProcess::on_disk(&data, options);
     let bits = Value::Array(vec![Value::Integer(0), Value::Integer(1)]);
@@ -53,7 +53,7 @@ fn use_more_than_the_budget(server: &ServerProcess) {
     client.allow_long_requests();
     let keys: Vec<_> = (0..3_200).map(|it| format!("{{a}}{it}")).collect();
     for keys in keys.chunks(16) {
-        client.pipeline(keys.iter().map(|key| format!("SETRANGE {key} 49999 v")));
+        client.pipeline(keys.iter().map(|key| format!("SET {key} {value}")));
     }
     let (fields, value) = (&keys[..160], value.repeat(20));
     fields.iter().for_each(|field| _ = client.call(&["HSET", "hash", field, &value]));
@@ -118,7 +118,7 @@ fn waiting_tasks_inherit_no_buffers() {
     let server = ServerProcess::on_disk(&data, &format!("--cores 1 {SMALL_BUDGETS}"));
     let mut client = server.connect();
     client.allow_long_requests();
-    (0..600).for_each(|it| _ = client.cmd(&format!("SETRANGE {it} 799999 v")));
+    (0..600).for_each(|it| client.cmd_ok(&format!("SET {it} {}", "v".repeat(800_000))));
     let peak = || gridkv_tests::process::peak_resident_bytes(server.id()).expect("it runs");
     let before = peak();
     let replies =
@@ -137,7 +137,7 @@ fn rereads_count_towards_the_script_timeout() {
         "--cores 1 --cache 1MiB --request-memory 8MiB --script-timeout 200ms",
     );
     let mut client = server.connect();
-    (0..5).for_each(|it| _ = client.cmd(&format!("SETRANGE {it} 3999999 v")));
+    (0..5).for_each(|it| client.cmd_ok(&format!("SET {it} {}", "v".repeat(4_000_000))));
     let script = "for i = 1, 300 do redis.call('getbit', i % 5, 0) end";
     client.send(&["EVAL", script, "0"]);
     assert!(client.reply_text().contains("time limit"));
@@ -214,7 +214,7 @@ fn changes_of_cold_values_share_their_memory() {
         let mut server = ServerProcess::start(&options);
         let mut client = server.connect();
         for number in 0..BURST_CLIENT_COUNT {
-            client.cmd(&format!("SETRANGE key{number} 3999999 v"));
+            client.cmd_ok(&format!("SET key{number} {}", "v".repeat(4_000_000)));
         }
         server.terminate();
         let server = ServerProcess::start(&options);

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use gridkv_tests::checks::strings::{assert_string, check_long_string};
 use gridkv_tests::client::{Client, encode_line, items};
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
@@ -195,4 +196,25 @@ fn geospatial_search_reads_only_nearby_pages() {
     assert_eq!([near.0, row.0, first.0, all.0], [5, SIDE, 3, SIDE * SIDE]);
     assert!(near.1 > 0 && near.1.max(first.1) * 10 < all.1, "{near:?} {first:?} {all:?}");
     assert!(row.1 * 3 < all.1, "{row:?} {all:?}");
+}
+
+#[test]
+fn long_string_survives_kills_and_is_read_in_parts() {
+    let (_root, data) = temp_path("data");
+    let mut model = vec![1; 3 << 20];
+    for seed in 0..2 {
+        let (program, mut client) = start(&data, "file");
+        if seed == 0 {
+            client.call_ok(&[b"SET", &b"s"[..], &model]);
+        }
+        check_long_string(&mut client, "s", &mut model, seed);
+        kill(program);
+    }
+    let (program, mut client) = start(&data, "file");
+    // The value exceeds the cache, so reading all of it would go to the disk each time.
+    assert_eq!(client.cmd_text("GETBIT s 24000007"), "1");
+    let read_count = program.metric("gridkv_wal_reads_total");
+    assert_eq!(client.cmd_text("GETBIT s 24000015"), "1");
+    assert_eq!(program.metric("gridkv_wal_reads_total"), read_count);
+    assert_string(&mut client, "s", &model);
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::check_watch_of_expiring_field;
+use gridkv_tests::checks::strings::{assert_string, check_long_string};
 use gridkv_tests::client::{flatten, items, scan_with, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::pages::{assert_members, element, fill};
@@ -185,4 +186,23 @@ fn unisolated_transaction_keeps_the_null_types() {
     client.send_raw(b"MULTI\r\nDBSIZE\r\nBRPOPLPUSH a b 0\r\nBLMOVE a b LEFT LEFT 0\r\n");
     client.send_raw(b"BLPOP a 0\r\nEXEC\r\nQUIT\r\n");
     assert!(client.read_to_end().0.ends_with(b":0\r\n$-1\r\n$-1\r\n*-1\r\n+OK\r\n"));
+}
+
+#[test]
+fn long_string_matches_a_vector() {
+    for (node, seed) in [Node::on_two_cores(), Node::cold()].iter().zip(0..) {
+        let mut client = node.connect();
+        for (key, mut model) in [("new", Vec::new()), ("whole", vec![7; 100_000])] {
+            client.call_ok(&[b"SET", key.as_bytes(), &model]);
+            client.cmd(&format!("PEXPIREAT {key} 9000000000000"));
+            check_long_string(&mut client, key, &mut model, seed);
+            assert!(node.blocking().stats().unwrap().hidden_count > 0);
+            assert_eq!(client.cmd_text(&format!("PEXPIRETIME {key}")), "9000000000000");
+            assert!(node.blocking().get(key).unwrap().as_ref() == Some(&model));
+            assert_eq!(client.cmd_text(&format!("COPY {key} copy REPLACE")), "1");
+            assert_string(&mut client, "copy", &model);
+            client.cmd(&format!("DEL {key} copy"));
+            wait_for("the sweep", || node.blocking().stats().unwrap().payload_bytes < 1_000);
+        }
+    }
 }

@@ -23,6 +23,8 @@ pub const OWNER: u8 = b'o';
 /// The key and value of an owner record are padded to a multiple of this many bytes, so that an
 /// index without keys can rule out almost all other records.
 pub const OWNER_BYTES_UNIT: usize = 97;
+/// The length of the key of a page. It ends with the page's number, of four bytes.
+pub const PAGE_KEY_BYTES: usize = 28;
 /// Set in the first byte of the root of a collection that has pages.
 pub const PAGED: u8 = 0x80;
 /// The position at which such a root has the total length of its pages.

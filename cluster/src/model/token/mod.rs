@@ -140,7 +140,7 @@ fn has_brace(key: &[u8]) -> bool {
 }
 
 /// A position in the token space: a 14-bit slot followed by 50 bits of a keyed hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Token(pub u64);
 
 impl Token {

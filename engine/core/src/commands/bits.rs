@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::strings::{check_len, clamp_range, len_to_i64};
+use super::strings::{clamp_range, len_to_i64};
+use crate::coroutine::paced;
 use crate::exec::key_use::{KeyUses, READS, UPDATES};
 use crate::exec::scope::TxnScope;
 use crate::exec::{KeyCall, integer, is_keyword, parse_number};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
+use crate::types::string::StringValue;
 
 /// Maximum number of bits in a value, as in Redis (512 MiB).
 const BIT_COUNT_MAX: u64 = 1 << 32;
@@ -38,7 +40,8 @@ fn with_bit(byte: u8, offset: u64, is_set: bool) -> u8 {
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
     let offset = parse_bit_offset(call.args[2])?;
-    call.reply.integer(call.view.read_part(call.key, |value| read_bit(value, offset))?.into());
+    let byte = call.view.read_part(call.key, |value| value.byte(byte_index(offset)))?;
+    call.reply.integer(read_bit(byte.as_slice(), offset % 8).into());
     Ok(())
 }
 
@@ -51,12 +54,14 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
         _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
     };
     let at = byte_index(offset);
-    let old = call.view.read_part(call.key, |value| value.get(at).copied())?;
-    let new = with_bit(old.unwrap_or(0), offset, is_set);
-    if old != Some(new) {
-        check_len(at + 1, call.view.value_bytes_max())?;
-        call.view.overwrite(call.key, at + 1, &[(at, &[new])])?;
-    }
+    let old = call.view.edit_string(call.key, |value, change| {
+        let old = value.byte(at)?;
+        let new = with_bit(old.unwrap_or(0), offset, is_set);
+        if old != Some(new) {
+            change.put_byte(at, new);
+        }
+        Ok::<_, Failure>(old)
+    })?;
     call.reply.integer(read_bit(old.as_slice(), offset % 8).into());
     Ok(())
 }
@@ -89,25 +94,33 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     }
     // Invalid arguments are reported before a wrong type.
     parse_range(args, 0)?;
-    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     // Two negative indexes before the start of the value both clamp to its first byte. Only
     // BITCOUNT checks their order before clamping.
     let bound = |index: usize| integer(args.get(index)?).ok();
     let is_reversed = bound(0).zip(bound(1)).is_some_and(|(start, end)| end < start && start < 0);
-    let count = match parse_range(args, value.len())? {
-        Some(range) if !is_reversed => count_ones(value, range),
-        _ => 0,
-    };
+    let count = call.view.read_string(call.key, |value| -> Result<_> {
+        let Some(value) = value else { return Ok(0) };
+        match parse_range(args, value.len())? {
+            Some(range) if !is_reversed => count_ones(value, range),
+            _ => Ok(0),
+        }
+    })?;
     call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
 }
 
 /// Counts the set bits of the bytes that the range touches, minus those outside of the range.
-fn count_ones(value: &[u8], (first, last): BitRange) -> u64 {
-    let bytes = &value[byte_index(first)..=byte_index(last)];
-    let before = bytes[0] & !(0xff_u8 >> (first % 8));
-    let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
-    simd_popcnt::popcnt(bytes) - u64::from(before.count_ones() + after.count_ones())
+fn count_ones(value: &mut StringValue<'_, '_>, (first, last): BitRange) -> Result<u64> {
+    let (mut count, mut first_byte, mut last_byte) = (0, None, 0);
+    value.visit(byte_index(first)..byte_index(last) + 1, |bytes| {
+        count += simd_popcnt::popcnt(bytes);
+        first_byte.get_or_insert(bytes[0]);
+        last_byte = bytes[bytes.len() - 1];
+        true
+    })?;
+    let before = first_byte.unwrap_or(0) & !(0xff_u8 >> (first % 8));
+    let after = last_byte & (0x7f_u8 >> (last % 8));
+    Ok(count - u64::from(before.count_ones() + after.count_ones()))
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
@@ -127,18 +140,33 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     }
     // Invalid arguments are an error even if the key is absent.
     parse_range(args, 0)?;
-    let Some(value) = call.view.read(call.key)?.map(|record| record.value) else {
-        call.reply.integer(if target_bit { -1 } else { 0 });
-        return Ok(());
-    };
-    let range = parse_range(args, value.len())?;
-    let reply = match range.and_then(|range| first_bit(value, range, target_bit)) {
-        Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
-        None if !target_bit && args.len() < 2 && range.is_some() => len_to_i64(value.len()) * 8,
-        None => -1,
-    };
+    let reply = call.view.read_string(call.key, |value| -> Result<_> {
+        let Some(value) = value else { return Ok(if target_bit { -1 } else { 0 }) };
+        let Some(range) = parse_range(args, value.len())? else { return Ok(-1) };
+        Ok(match find_bit(value, range, target_bit)? {
+            Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
+            None if !target_bit && args.len() < 2 => len_to_i64(value.len()) * 8,
+            None => -1,
+        })
+    })?;
     call.reply.integer(reply);
     Ok(())
+}
+
+fn find_bit(
+    value: &mut StringValue<'_, '_>,
+    (first, last): BitRange,
+    target_bit: bool,
+) -> Result<Option<u64>> {
+    let (mut start, mut found) = (first / 8 * 8, None);
+    value.visit(byte_index(first)..byte_index(last) + 1, |bytes| {
+        let bit_count = 8 * bytes.len() as u64;
+        let range = (first.saturating_sub(start), (last - start).min(bit_count - 1));
+        found = first_bit(bytes, range, target_bit).map(|at| start + at);
+        start += bit_count;
+        found.is_none()
+    })?;
+    Ok(found)
 }
 
 fn first_bit(value: &[u8], (first, last): BitRange, target_bit: bool) -> Option<u64> {
@@ -299,19 +327,35 @@ struct BitField {
     offset: u64,
 }
 
-/// A value that counts as padded with zeros, and the bytes that have been changed in it.
-struct Edited<'a> {
-    value: &'a [u8],
-    bytes: BTreeMap<usize, u8>,
+/// The bytes of a value that some fields span, by their offsets. The value counts as padded with zeros.
+struct FieldBytes {
+    /// The stored and the current contents of each byte.
+    bytes: BTreeMap<usize, [u8; 2]>,
 }
 
-impl<'a> Edited<'a> {
-    const fn new(value: &'a [u8]) -> Self {
-        Self { value, bytes: BTreeMap::new() }
+impl FieldBytes {
+    fn read(
+        value: &mut StringValue<'_, '_>,
+        fields: impl Iterator<Item = BitField> + Clone,
+    ) -> Result<Self> {
+        value.preload(fields.clone().map(|it| byte_index(it.offset)))?;
+        let mut bytes = BTreeMap::new();
+        for field in paced(fields) {
+            let mut offsets = byte_index(field.offset)..field.end_byte();
+            value.visit(offsets.clone(), |piece| {
+                bytes.extend(piece.iter().zip(&mut offsets).map(|(byte, at)| (at, [*byte; 2])));
+                true
+            })?;
+        }
+        Ok(Self { bytes })
     }
 
     fn get(&self, at: usize) -> u8 {
-        self.bytes.get(&at).or_else(|| self.value.get(at)).copied().unwrap_or(0)
+        self.bytes.get(&at).map_or(0, |[_, current]| *current)
+    }
+
+    fn set(&mut self, at: usize, byte: u8) {
+        self.bytes.entry(at).or_default()[1] = byte;
     }
 }
 
@@ -327,6 +371,13 @@ enum FieldOp {
     Get(BitField),
     Set(BitField, i64, Overflow),
     Add(BitField, i64, Overflow),
+}
+
+impl FieldOp {
+    const fn field(&self) -> BitField {
+        let (Self::Get(field) | Self::Set(field, ..) | Self::Add(field, ..)) = self;
+        *field
+    }
 }
 
 impl BitField {
@@ -356,7 +407,7 @@ impl BitField {
         Ok(Self { is_signed, bit_count, offset })
     }
 
-    fn get(self, value: &Edited<'_>) -> i64 {
+    fn get(self, value: &FieldBytes) -> i64 {
         // Load the bytes that the field spans (at most nine) as one number.
         let (first, last) = (byte_index(self.offset), self.end_byte());
         let byte = |at: usize| u128::from(value.get(at));
@@ -370,11 +421,11 @@ impl BitField {
         if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }
     }
 
-    fn set(self, value: &mut Edited<'_>, number: i64) {
+    fn set(self, value: &mut FieldBytes, number: i64) {
         for at in 0..u64::from(self.bit_count) {
             let is_set = number >> (u64::from(self.bit_count) - 1 - at) & 1 == 1;
             let index = byte_index(self.offset + at);
-            value.bytes.insert(index, with_bit(value.get(index), self.offset + at, is_set));
+            value.set(index, with_bit(value.get(index), self.offset + at, is_set));
         }
     }
 
@@ -458,9 +509,8 @@ pub(crate) fn bitfield_use(args: &[&[u8]]) -> KeyUses {
 pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
     let ops = parse_field_ops(&call.args[2..])?;
     let mut replies: Vec<Option<i64>> = Vec::with_capacity(ops.len());
-    let (old_len, len, bytes) = call.view.read_part(call.key, |old| {
-        let (mut edited, mut len) = (Edited::new(old), 0);
-        let value = &mut edited;
+    call.view.edit_string(call.key, |old, change| -> Result {
+        let value = &mut FieldBytes::read(old, ops.iter().map(FieldOp::field))?;
         for op in &ops {
             let (field, new) = match op {
                 FieldOp::Get(field) => {
@@ -480,19 +530,20 @@ pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
                 }
             };
             // As in Redis, the value grows even for a step that fails.
-            len = field.end_byte().max(len);
+            if field.end_byte() > old.len() {
+                change.pad_to(field.end_byte());
+            }
             if let Some(new) = new.filter(|new| *new != field.get(value)) {
+                // The request counts as a write even if a later step restores the field.
+                change.pad_to(field.end_byte());
                 field.set(value, new);
             }
         }
-        (old.len(), len, edited.bytes)
+        for (at, [_, current]) in value.bytes.iter().filter(|(_, it)| it[0] != it[1]) {
+            change.put_byte(*at, *current);
+        }
+        Ok(())
     })?;
-    if len > old_len || !bytes.is_empty() {
-        check_len(len, call.view.value_bytes_max())?;
-        let edits: Vec<_> =
-            bytes.iter().map(|(at, byte)| (*at, std::slice::from_ref(byte))).collect();
-        call.view.overwrite(call.key, len, &edits)?;
-    }
     call.reply.array(replies.len());
     replies.into_iter().for_each(|number| call.reply.integer_or_null(number));
     Ok(())
@@ -507,7 +558,8 @@ pub(crate) fn bitfield_read_only(call: &mut KeyCall<'_, '_>) -> Result {
         };
         fields.push(field);
     }
-    let value = &Edited::new(call.view.read(call.key)?.map_or(&[][..], |record| record.value));
+    let value =
+        &call.view.read_part(call.key, |it| FieldBytes::read(it, fields.iter().copied()))?;
     call.reply.array(fields.len());
     fields.iter().for_each(|field| call.reply.integer(field.get(value)));
     Ok(())
@@ -526,7 +578,8 @@ mod tests {
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
             let field = BitField { is_signed, bit_count: bits, offset: rng.u64(..40) };
             let previous: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
-            let mut edited = Edited::new(&previous);
+            let bytes = previous.iter().map(|byte| [*byte; 2]).enumerate().collect();
+            let mut edited = FieldBytes { bytes };
             let number = field.fit(i128::from(rng.i64(..)), Overflow::Wrap).unwrap();
             field.set(&mut edited, number);
             assert_eq!(field.get(&edited), number);
@@ -544,7 +597,8 @@ mod tests {
         for _ in 0..100 {
             let (first, last) = (rng.u64(..2_000), rng.u64(2_000..12_000));
             let expected = (first..=last).filter(|at| read_bit(&value, *at)).count();
-            assert_eq!(count_ones(&value, (first, last)), expected as u64);
+            let count = count_ones(&mut StringValue::Whole(&value), (first, last));
+            assert_eq!(count, Ok(expected as u64));
         }
     }
 

@@ -180,6 +180,7 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
         Some(record) if record.value_type == ValueType::Collection => {
             call.reply.bulk(match type_name(record.value_type, record.value) {
                 "stream" => b"stream",
+                "string" => b"raw",
                 _ if !gridkv_cluster::model::token::hidden::has_pages(
                     record.value_type,
                     record.value,

@@ -187,7 +187,16 @@ fn move_pages(
     let mut pages: Vec<_> =
         used.map(|(it, at)| PageWrite::whole(paging.id.page_key(at), it.as_deref())).collect();
     pages.push(PageWrite::whole(paging.id.owner_key(), Some(&owner)));
-    scope.view.write_pages(&pages, None)
+    if options.removes_source && paging.id != id {
+        // Leaving these to the sweep would need the memory for both copies.
+        let keys = (0..page_count).map(|it| id.page_key(it)).chain([id.owner_key()]);
+        scope.view.write_pages(
+            &keys.map(|it| PageWrite::whole(it, None)).collect::<Vec<_>>(),
+            &[],
+            None,
+        )?;
+    }
+    scope.view.write_pages(&pages, &[], None)
 }
 
 /// `MSETNX key value [key value ...]`

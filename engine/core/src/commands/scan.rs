@@ -288,8 +288,7 @@ static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 
 /// Parses the argument of `TYPE`.
 fn parse_type(arg: &[u8]) -> Result<&'static str, Failure> {
-    let name =
-        Kind::ALL.map(Kind::name).into_iter().chain(["string"]).find(|it| is_keyword(arg, it));
+    let name = Kind::ALL.map(Kind::name).into_iter().find(|it| is_keyword(arg, it));
     name.ok_or_else(|| Failure::text(format!("ERR unknown type name '{}'", text(arg))))
 }
 

@@ -2,29 +2,57 @@
 
 use std::ops::Range;
 
-use gridkv_cluster::WallTime;
-use gridkv_storage::SHARED_VALUE_BYTES_MIN;
+use gridkv_cluster::{ValueType, WallTime};
+use gridkv_storage::{Record, SHARED_VALUE_BYTES_MIN};
 use rust_decimal::Decimal;
 
 use super::conditional::Condition;
 use crate::error::Error;
 use crate::exec::key_use::{KeyUses, SETS, UPDATES};
 use crate::exec::{KeyCall, integer, is_keyword};
+use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
-use crate::resp::header::write_bulk;
+use crate::resp::header::{write_bulk, write_header};
 use crate::shard::Expiry;
 use crate::types::set_expiry;
+use crate::types::string::StringValue;
 
 /// `GET key`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
     match call.view.read_inlined(call.key)? {
-        Some(value) if value.len() >= SHARED_VALUE_BYTES_MIN && call.value.is_some() => {
+        Some(record) if record.value_type != ValueType::String => return get_paged(call),
+        Some(Record { value, .. })
+            if value.len() >= SHARED_VALUE_BYTES_MIN && call.value.is_some() =>
+        {
             let addresses = value.as_ptr_range();
             return get_large(call, &addresses);
         }
-        Some(value) => write_bulk(call.reply.buffer(), value),
+        Some(record) => write_bulk(call.reply.buffer(), record.value),
         None => call.reply.null(),
     }
+    Ok(())
+}
+
+/// Replies with a string in pages. Fails for another type.
+#[cold]
+fn get_paged(call: &mut KeyCall<'_, '_>) -> Result {
+    let len = call.view.read_pages(call.key, |value| {
+        write_range(&mut call.reply, value, 0..value.len()).map(|()| value.len())
+    })?;
+    call.view.on_long_value(len);
+    Ok(())
+}
+
+/// Replies with bytes of a string, which must exist.
+fn write_range(
+    reply: &mut Reply<'_>,
+    value: &mut StringValue<'_, '_>,
+    range: Range<usize>,
+) -> Result {
+    let out = reply.buffer();
+    write_header(out, b'$', range.len());
+    value.copy_to(range, out)?;
+    out.extend_from_slice(b"\r\n");
     Ok(())
 }
 
@@ -239,7 +267,7 @@ pub(super) fn append(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `STRLEN key`
 pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    let len = call.view.read_part(call.key, <[u8]>::len)?;
+    let len = call.view.read_part(call.key, |value| Ok::<_, Failure>(value.len()))?;
     call.reply.integer(len_to_i64(len));
     Ok(())
 }
@@ -247,8 +275,12 @@ pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
 /// `GETRANGE key start end`: both ends are inclusive; negative ones count from the end.
 pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
     let (start, end) = (integer(call.args[2])?, integer(call.args[3])?);
-    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
-    call.reply.bulk(slice(value, start, end));
+    let len = call.view.read_part(call.key, |value| {
+        let range = byte_range(value.len(), start, end);
+        write_range(&mut call.reply, value, range.clone()).map(|()| range.len())
+    })?;
+    call.view.budget().add(len);
+    call.view.on_long_value(len);
     Ok(())
 }
 
@@ -259,13 +291,13 @@ pub(super) fn clamp_range(start: i64, end: i64, len: i64) -> Option<(i64, i64)> 
     (start <= end).then_some((start, end))
 }
 
-fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
+fn byte_range(len: usize, start: i64, end: i64) -> Range<usize> {
     if end < start && start < 0 {
-        return &[];
+        return 0..0;
     }
-    let Some((start, end)) = clamp_range(start, end, len_to_i64(value.len())) else { return &[] };
+    let Some((start, end)) = clamp_range(start, end, len_to_i64(len)) else { return 0..0 };
     let index = |at: i64| usize::try_from(at).expect("the index is within the value");
-    &value[index(start)..=index(end)]
+    index(start)..index(end) + 1
 }
 
 /// `SETRANGE key offset value`
@@ -275,13 +307,16 @@ pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
     let Ok(offset) = usize::try_from(offset) else {
         return Err(Failure::text("ERR offset is out of range"));
     };
-    let mut len = call.view.read_part(call.key, <[u8]>::len)?;
-    if !patch.is_empty() {
+    let bytes_max = call.view.value_bytes_max();
+    let len = call.view.edit_string(call.key, |value, change| -> Result<_> {
+        if patch.is_empty() {
+            return Ok(value.len());
+        }
         let end = offset.saturating_add(patch.len());
-        check_len(end, call.view.value_bytes_max())?;
-        call.view.overwrite(call.key, end, &[(offset, patch)])?;
-        len = len.max(end);
-    }
+        check_len(end, bytes_max)?;
+        change.put(offset, patch);
+        Ok(value.len().max(end))
+    })?;
     call.reply.integer(len_to_i64(len));
     Ok(())
 }
@@ -401,9 +436,9 @@ mod tests {
             (0, -100, b"T"),
         ];
         for (start, end, expected) in cases {
-            assert_eq!(slice(value, start, end), expected, "{start} {end}");
+            assert_eq!(&value[byte_range(value.len(), start, end)], expected, "{start} {end}");
         }
-        assert_eq!(slice(b"", 0, -1), b"");
+        assert!(byte_range(0, 0, -1).is_empty());
     }
 
     #[test]

@@ -297,7 +297,7 @@ fn rollback_needs_no_space_for_old_values() {
     let mut pair = pair_with(&disks, Durability::None);
     let keys: Vec<_> = (0..20).map(|it| format!("{{b}}{it}")).chain(["a".to_owned()]).collect();
     for key in &keys {
-        pair.send(&format!("SETRANGE {key} 299999 v"));
+        pair.send(&format!("SET {key} {}", "v".repeat(300_000)));
         pair.run_until_idle();
     }
     (0..2).for_each(|id| sync(&mut pair, id));
@@ -320,7 +320,7 @@ fn rollback_needs_no_space_for_old_values() {
 fn vote_keeps_its_space_on_a_filling_disk() {
     let disks = disks();
     let mut pair = pair_on(&disks);
-    pair.send_all(&["SETRANGE a 599999 v", "SET c 1"]);
+    pair.send_all(&[&format!("SET a {}", "v".repeat(600_000)), "SET c 1"]);
     pair.run_until_idle();
     (0..2).for_each(|id| sync(&mut pair, id));
     disks[0].set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });

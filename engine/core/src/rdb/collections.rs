@@ -28,6 +28,7 @@ use crate::shard::{Key, View};
 use crate::types::btree::open::{read_collection, replace_collection};
 use crate::types::btree::{Collection, Direction};
 use crate::types::hash::copy_fields;
+use crate::types::string::is_paged_string;
 use crate::types::{List, Set, SortedSet, Stream, write_as};
 
 /// The memory charged for an element in addition to its length. It also bounds its encoded overhead.
@@ -52,6 +53,11 @@ pub fn read_value(view: &mut View, key: Key<'_>) -> Result<Option<(Value, Option
     let expires_at = record.expires_at;
     let value = match record.value_type {
         ValueType::Hash => Value::Hash(record.value.to_vec()),
+        _ if is_paged_string(&record) => {
+            let mut string = Vec::new();
+            view.read_pages(key, |it| it.copy_to(0..usize::MAX, &mut string))?;
+            Value::String(string)
+        }
         ValueType::Collection if Kind::of(record.value) == Some(Kind::Hash) => {
             let mut hash = Vec::new();
             copy_fields(view, key, crate::types::hash::large::Selection::All, &mut hash)?;
@@ -130,7 +136,7 @@ impl Contents {
             Kind::Set => Set(from).members().for_each(ranks, |it, _| add(it, 0.0))?,
             Kind::SortedSet => SortedSet(from).for_each(ranks, Direction::Forward, add)?,
             Kind::Stream => *contents.stream = StreamContents::read(&mut Stream(from), ranks)?,
-            Kind::Hash => unreachable!("a hash has its own representation"),
+            Kind::Hash | Kind::String => unreachable!("these have their own representations"),
         }
         Ok(contents)
     }
@@ -153,7 +159,7 @@ impl Contents {
                 })
             }
             Kind::Stream => self.stream.add_to(&mut Stream(to)),
-            Kind::Hash => unreachable!("a hash has its own representation"),
+            Kind::Hash | Kind::String => unreachable!("these have their own representations"),
         }
     }
 

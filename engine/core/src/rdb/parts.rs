@@ -147,7 +147,7 @@ pub struct Part {
 }
 
 /// Returns about `bytes_max` bytes of a collection from the element with the rank `from` on, or all
-/// of a value without pages. The cost is linear in the result.
+/// of a string or of a value without pages. The cost is linear in the result.
 ///
 /// # Errors
 ///
@@ -161,7 +161,7 @@ pub fn read_part(
     let Some(record) = view.peek(key)? else { return Ok(None) };
     let (version, expires_at) = (record.version, record.expires_at);
     let kind = Kind::of(record.value).filter(|_| record.value_type == ValueType::Collection);
-    let Some(kind) = kind else {
+    let Some(kind) = kind.filter(|it| *it != Kind::String) else {
         let whole = read_value(view, key)?;
         return Ok(whole.map(|(value, expires_at)| Part {
             value,

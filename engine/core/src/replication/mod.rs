@@ -69,7 +69,6 @@ use gridkv_cluster::quorum::{
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Survey;
-use gridkv_cluster::wire::VERSION_WATCHES;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
@@ -431,7 +430,7 @@ impl Replication {
         let is_collecting = state.is_collecting;
         self.start_tombstone_gc(now, shards, &state.topology.gc);
         for shard in shards.iter_mut() {
-            shard.has_content_versions = state.topology.version >= VERSION_WATCHES;
+            shard.protocol_version = state.topology.version;
         }
         self.watermarks.on_state(now, shards, &state, self.config.drift_max * 2);
         if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {

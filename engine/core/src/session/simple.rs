@@ -71,7 +71,8 @@ impl<H: Host> Session<H> {
         if !self.client.user.is_unrestricted() {
             self.drop_denied(batch);
         }
-        if batch.tokens().len() > 1 {
+        // One request gains nothing from prefetching, and neither does a pipeline on one key.
+        if batch.tokens().first() != batch.tokens().last() {
             host.core().shards.prefetch(batch.tokens());
         }
         self.replies.begin();

@@ -7,7 +7,7 @@
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Mutation, Token};
-use gridkv_storage::backend::Reservation;
+use gridkv_storage::backend::{LentEdits, Reservation};
 use gridkv_storage::{Error as StoreError, Storage};
 
 use super::Store;
@@ -31,17 +31,18 @@ impl Role {
 impl Store {
     /// Applies admitted mutations atomically: after a crash, either all or none are present.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
-        self.apply_edited(mutations, &[]);
+        self.apply_edited(mutations, &[], LentEdits::default());
     }
 
-    /// Like [`Self::apply_all`]. See [`gridkv_storage::replica::ReplicaStore::apply_all`] for `edits`.
+    /// Like [`Self::apply_all`]. See [`gridkv_storage::replica::ReplicaStore::apply_all`] for the other arguments.
     pub(crate) fn apply_edited(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
     ) {
         if !mutations.is_empty() {
-            self.shard.replica.apply_all(mutations, edits, self.shard.now);
+            self.shard.replica.apply_all(mutations, edits, lent, self.shard.now);
             self.on_write();
         }
     }

@@ -102,8 +102,8 @@ pub struct Shard {
     flush: flush::FlushState,
     /// The cut of the cluster's latest `FLUSHALL`.
     pub(crate) flushed_at: Timestamp,
-    /// False while the cluster may have members that cannot read a root with a content version.
-    pub(crate) has_content_versions: bool,
+    /// The protocol version of the cluster, which determines the formats that all members can read.
+    pub(crate) protocol_version: u16,
     /// True if the store has a write-ahead log and may keep values on disk. Otherwise the
     /// log-related fields below are unused.
     pub(crate) has_log: bool,
@@ -200,7 +200,7 @@ impl Shard {
             absences: Rc::default(),
             flush: flush::FlushState::default(),
             flushed_at: Timestamp::ZERO,
-            has_content_versions: true,
+            protocol_version: gridkv_cluster::wire::VERSION,
             pauses: durability::Pauses::default(),
             head_bytes: Vec::new(),
             markers: markers::Markers::new(sequencer),

@@ -85,8 +85,10 @@ impl State {
         let Some(live) = self.live.get_mut(&token) else { return };
         let old @ Live { id, bytes, .. } = *live;
         if let Some(paging) = root.and_then(Paging::of).filter(|it| it.id == id) {
-            live.bytes = paging.bytes;
-            self.sizes.replace(token, Some(old), Some(*live));
+            if paging.bytes != bytes {
+                live.bytes = paging.bytes;
+                self.sizes.replace(token, Some(old), Some(*live));
+            }
             if root.is_some_and(|it| has_detached(it.value)) {
                 self.suspect(id);
             }

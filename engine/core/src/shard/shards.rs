@@ -267,8 +267,11 @@ impl Shards {
 
     /// Lets each store do its pending work.
     pub(crate) fn tick(&mut self, now: Instant) {
-        for shard in self.iter_mut() {
-            shard.tick(now);
+        for view in self.views() {
+            view.store().shard.tick(now);
+            if view.joined.capacity() > 0 {
+                view.joined = Vec::new();
+            }
         }
     }
 

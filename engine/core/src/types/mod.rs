@@ -1,5 +1,6 @@
 //! The data types, independent of any client protocol. `List`, `Set`, `SortedSet` and
-//! `Stream` are typed views of a [`Collection`]; a `HyperLogLog` is a string.
+//! `Stream` are typed views of a [`Collection`]; so is a long string that is
+//! changed in parts. A `HyperLogLog` is a string.
 //!
 //! Any method of a view that returns a `Result` can return [`Halt::Wait`] if a page is on disk,
 //! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.
@@ -14,6 +15,7 @@ mod reference;
 mod set;
 mod sorted_set;
 mod stream;
+pub(crate) mod string;
 
 use std::ops::Range;
 

@@ -112,10 +112,12 @@ impl<'s> SortedSet<'_, 's> {
             Ok(new.filter(|_| new != old).map(encode_score))
         })?;
         if let Some(score) = new.filter(|_| new != old) {
-            if let Some(old) = old {
-                self.0.remove(ORDER, &order_key(reference, member, old))?;
+            let mut key = order_key(reference, member, old.unwrap_or(score));
+            if old.is_some() {
+                self.0.remove(ORDER, &key)?;
+                key[..size_of::<u64>()].copy_from_slice(&to_ordered(score).to_be_bytes());
             }
-            self.0.insert(ORDER, &order_key(reference, member, score), &[])?;
+            self.0.insert(ORDER, &key, &[])?;
         }
         Ok([old, new])
     }

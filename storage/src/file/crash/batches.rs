@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
+use crate::backend::LentEdits;
 
 impl Simulation {
     pub(super) fn write_batch(&mut self) {
@@ -44,12 +45,12 @@ impl Simulation {
         match admitted {
             Ok(()) if self.rng.bool() && self.store.begin_batch() => {
                 for (part, edits) in mutations.chunks(2).zip(edits.chunks(2)) {
-                    self.store.apply_edited(part, edits, self.now);
+                    self.store.apply_edited(part, edits, LentEdits::default(), self.now);
                     self.tick();
                 }
                 self.store.end_batch();
             }
-            Ok(()) if self.edits_values => self.store.apply_edited(&mutations, &edits, self.now),
+            Ok(()) if self.edits_values => self.apply_with_lent(&mutations, &edits),
             Ok(()) => self.store.apply_all(&mutations, self.now),
             Err(error) => return self.on_rejected(error),
         }

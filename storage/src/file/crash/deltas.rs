@@ -1,9 +1,11 @@
 //! Small changes, which the store logs as deltas.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::model::edits::Edits;
+use gridkv_cluster::model::edits::{Edits, OFFSET_MAX};
+use gridkv_cluster::model::mutation::payload_bytes;
 
 use super::*;
+use crate::backend::{LentEdit, LentEdits};
 
 impl Simulation {
     /// Returns the latest value of a key with a few bytes replaced, or a new one.
@@ -22,8 +24,29 @@ impl Simulation {
     pub(super) fn edits_of(&self, token: Token, write: &Mutation<'_>) -> Option<Edits> {
         let old = self.store.peek(token, write.key, self.now).record().ok()??;
         let mut edits = Edits::default();
-        edits.push_common((old.value, 0), (write.value?, 0));
+        let new = write.value.filter(|it| it.len().max(old.value.len()) <= OFFSET_MAX)?;
+        edits.start();
+        edits.replace_changed(0, old.value, new);
         self.edits_values.then_some(edits)
+    }
+
+    /// Applies an admitted batch. Its first write is that of a lent record, if the store allows it.
+    pub(super) fn apply_with_lent(
+        &mut self,
+        batch: &[(Token, Mutation<'_>)],
+        edits: &[Option<&Edits>],
+    ) {
+        let (token, Mutation { key, value, version, .. }) = batch[0];
+        let bytes = batch.iter().map(|(_, it)| payload_bytes(it)).sum();
+        let may_lend = batch.len() > 1
+            && self.store.lend(token, key).is_some()
+            && self.store.has_room_for_lent(batch.len(), bytes);
+        let Some((first, value)) = edits[0].zip(value).filter(|_| may_lend) else {
+            return self.store.apply_edited(batch, edits, LentEdits::default(), self.now);
+        };
+        self.coverage.lent_edits += 1;
+        let records = &[LentEdit { token, edits: first, len: value.len() }];
+        self.store.apply_edited(&batch[1..], &edits[1..], LentEdits { version, records }, self.now);
     }
 
     fn random_expiry(&mut self) -> Option<WallTime> {

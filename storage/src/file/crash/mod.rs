@@ -90,6 +90,7 @@ struct Coverage {
     purged: u64,
     deltas: u64,
     recovered_deltas: u64,
+    lent_edits: u64,
 }
 
 impl Coverage {
@@ -111,6 +112,7 @@ impl Coverage {
         self.compacted += other.compacted;
         self.purged += other.purged;
         self.deltas += other.deltas;
+        self.lent_edits += other.lent_edits;
         self.recovered_deltas += other.recovered_deltas;
     }
 }
@@ -652,6 +654,7 @@ fn acknowledged_writes_survive_crashes() {
             ("purged keys", coverage.purged),
             ("deltas", coverage.deltas),
             ("recovered deltas", coverage.recovered_deltas),
+            ("edits of lent records", coverage.lent_edits),
             ("crashes before anything was read", coverage.unchecked),
             ("aborted opens", coverage.aborted_opens),
         ] {

@@ -8,8 +8,7 @@
 //! As in PostgreSQL, such a record is *dirty*: it stays in memory until its next image is written, so
 //! only recovery reads deltas, and a cold read takes one disk read. [`images`] decides when that happens.
 //!
-//! A batch with [`Edits`] is usually one WAL record: the deltas of its dirty pages are
-//! [attached](super::format::attachments) to that of its root. They do not update the index.
+//! A batch of [edits](edited) is usually one WAL record.
 //!
 //! # Invariants
 //!
@@ -21,35 +20,26 @@
 //!   may reorder a chain and repeat its deltas, so the age of its segments proves nothing.
 //! - The index may have an outdated version for a dirty hidden record. See [`FileStorage::current`].
 
+mod edited;
 mod images;
 mod set;
 
 use gridkv_cluster::model::delta::{self, VERSION_BYTES};
-use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 pub(super) use self::images::ImageSchedule;
 pub(super) use self::set::{Dirty, DirtySet, Progress};
-use super::format::attachments;
+use super::FileStorage;
 use super::format::{Kind, record_bytes};
 use super::index::{KeyId, RecordMeta};
 use super::log::{Append, FileState, Priority};
-use super::{FileStorage, is_expired};
-use crate::backend::{Error, Patch, Records as _, apply_admitted};
+use crate::backend::{Error, Patch, Records as _};
 use crate::disk::Disk;
 
 /// Returns the size of a delta with this key and body as a record of its own.
 pub(super) const fn delta_record_bytes(key: &[u8], body_bytes: usize) -> usize {
     record_bytes(key.len() + VERSION_BYTES + body_bytes)
-}
-
-/// The last write of a batch whose delta is attached, and not logged yet.
-#[derive(Clone, Copy)]
-struct LastAttached<'a> {
-    token: Token,
-    mutation: &'a Mutation<'a>,
-    base: Version,
 }
 
 /// Returns true if a delta may make the record of `image` this long. The size in the index, which is that
@@ -85,108 +75,6 @@ impl<D: Disk> FileStorage<D> {
         dirty.key_id == key_id
     }
 
-    /// See [`Records::apply_edited`](crate::Records::apply_edited).
-    pub(super) fn apply_with_edits(
-        &mut self,
-        batch: &[(Token, Mutation<'_>)],
-        edits: &[Option<&Edits>],
-    ) {
-        let (Some((_, first)), Some((_, last))) = (batch.first(), batch.last()) else { return };
-        let may_attach = !self.log.is_short()
-            && last.version.timestamp.0 - first.version.timestamp.0 <= attachments::TIME_SPAN_MAX
-            && batch.iter().all(|(_, it)| it.version.node == last.version.node);
-        let mut attached: Option<LastAttached<'_>> = None;
-        for (write @ (token, mutation), edits) in batch.iter().zip(edits) {
-            if let Some(edits) = edits.filter(|it| !it.is_empty()) {
-                let previous_key = attached.map_or(&[][..], |it| it.mutation.key);
-                if may_attach && let Some(base) = self.attach(*token, mutation, edits, previous_key)
-                {
-                    attached = Some(LastAttached { token: *token, mutation, base });
-                    continue;
-                }
-                if self.log_edits(*token, mutation, edits) {
-                    attached = None;
-                    continue;
-                }
-            }
-            apply_admitted(self, std::slice::from_ref(write), self.now);
-        }
-        if let Some(LastAttached { token, mutation, base }) = attached {
-            let fingerprint = self.dirty.at(token).expect("the record is dirty").key_id.fingerprint;
-            let mut builder = std::mem::take(&mut self.delta);
-            self.append_delta((token, fingerprint), mutation, builder.promote_last(base));
-            builder.clear();
-            self.delta = builder;
-        }
-    }
-
-    /// Applies the write of a dirty page, and attaches its delta to the next one. Returns the version of
-    /// its base, or `None` if nothing has changed.
-    #[inline]
-    fn attach(
-        &mut self,
-        token: Token,
-        mutation: &Mutation<'_>,
-        edits: &Edits,
-        previous_key: &[u8],
-    ) -> Option<Version> {
-        let Self { dirty, delta, log, now, .. } = self;
-        let value = mutation.value.filter(|_| mutation.expires_at.is_none())?;
-        dirty.try_update(token, |dirty| {
-            let is_attachable = dirty.meta.is_hidden
-                && dirty.meta.expires_at.is_none()
-                && dirty.value_type == mutation.value_type
-                && fits_image(&dirty.meta, value.len())
-                && *dirty.key == *mutation.key;
-            let base = is_attachable.then_some(dirty.meta.version)?;
-            assert!(mutation.version > base, "an admitted write is the newest");
-            let bytes_max = (value.len() / 2).min(attachments::BYTES_MAX);
-            let write = |out: &mut Vec<u8>| edits.encode(dirty.value.len(), value, bytes_max, out);
-            let keys = (previous_key, mutation.key);
-            let body_bytes = delta.attach(keys, (base, mutation.version), write)?;
-            debug_assert!(reproduces(edits, &dirty.value, value));
-            dirty.set(mutation);
-            dirty.on_logged(log, delta_record_bytes(mutation.key, body_bytes), *now);
-            Some(base)
-        })
-    }
-
-    /// Logs and applies an admitted write as a delta, with the attachments so far. Returns false if it
-    /// needs an image.
-    fn log_edits(&mut self, token: Token, mutation: &Mutation<'_>, edits: &Edits) -> bool {
-        let (key, value) = (mutation.key, mutation.value.unwrap_or_default());
-        let (key_id, Some(old)) = self.locate(token, key) else { return false };
-        let is_worthwhile = value.len() >= delta::VALUE_BYTES_MIN || self.delta.has_attachments();
-        if !is_worthwhile
-            || !old.is_live(self.now)
-            || is_expired(mutation.expires_at, self.now)
-            || !self.allows_delta(token, key_id, &old, value.len())
-        {
-            return false;
-        }
-        assert!(mutation.version > old.version, "an admitted write is the newest");
-        debug_assert!(
-            (self.peek(token, key, self.now).record().ok().flatten())
-                .is_none_or(|base| reproduces(edits, base.value, value))
-        );
-        let base_len = self.current_bytes(token, &old) - key.len();
-        // With the version of its base, the delta must be shorter than the value that was admitted.
-        let bytes_max = (value.len() / 2).min(value.len().saturating_sub(2 * VERSION_BYTES));
-        let mut builder = std::mem::take(&mut self.delta);
-        let built =
-            builder.finish(old.version, |out| edits.encode(base_len, value, bytes_max, out));
-        let is_logged = built.is_some();
-        if let Some((delta, body_bytes)) = built {
-            self.evictor.record_access(token, self.now);
-            self.make_dirty(token, key_id, &old, mutation);
-            self.finish_change(token, body_bytes, |dirty| dirty.set(mutation));
-            self.append_delta((token, key_id.fingerprint), mutation, delta);
-            builder.clear();
-        }
-        self.delta = builder;
-        is_logged
-    }
-
     /// Applies a value that is newer than `old` as a delta, by comparing both. Returns false if it needs an
     /// image.
     pub(super) fn apply_as_delta(
@@ -215,8 +103,8 @@ impl<D: Disk> FileStorage<D> {
                 if is_copied || dirty.value.len() <= delta::MOVABLE_BYTES_MAX {
                     return dirty.set(mutation);
                 }
-                dirty.begin_change(mutation);
-                delta::apply(&delta, &mut dirty.value, value.len()).expect("a new delta is valid");
+                delta::apply(&delta, dirty.begin_change(mutation), value.len())
+                    .expect("a new delta is valid");
             });
             self.append_delta((token, key_id.fingerprint), mutation, &delta);
         }
@@ -253,10 +141,10 @@ impl<D: Disk> FileStorage<D> {
         }
         let mut delta = std::mem::take(&mut self.spare_delta);
         let value_type = self.dirty.update(token, |dirty| {
-            dirty.reserve(patch.value_len);
-            dirty.value.resize(dirty.value.len().max(patch.value_len), 0);
-            (patch.apply)(&mut dirty.value);
-            dirty.value.truncate(patch.value_len);
+            let value = dirty.value_mut(patch.value_len);
+            value.resize(value.len().max(patch.value_len), 0);
+            (patch.apply)(value);
+            value.truncate(patch.value_len);
             delta::of_ranges(old.version, &dirty.value, patch.changed, &mut delta);
             (dirty.meta.version, dirty.meta.expires_at) = (patch.version, patch.expires_at);
             dirty.value_type
@@ -310,7 +198,10 @@ impl<D: Disk> FileStorage<D> {
         let Self { dirty, index, cache, log, now, .. } = self;
         dirty.update(token, |dirty| {
             change(dirty);
-            dirty.on_logged(log, delta_record_bytes(&dirty.key, body_bytes), *now);
+            let (place, bytes) =
+                (log.next_place(), delta_record_bytes(&dirty.key, body_bytes) as u64);
+            dirty.on_logged(place, bytes, *now);
+            log.file_mut(place.0).live_bytes += bytes;
             index.put(dirty.key_id, &dirty.meta);
             // Other threads read only the cache, where nothing changes in place.
             if cache.is_shared() && !dirty.meta.is_hidden {
@@ -374,12 +265,4 @@ impl<D: Disk> FileStorage<D> {
             self.index.put(dirty.key_id, &dirty.meta);
         }
     }
-}
-
-/// Returns true if `edits` turn `base` into `value`.
-fn reproduces(edits: &Edits, base: &[u8], value: &[u8]) -> bool {
-    let (mut body, mut result) = (Vec::new(), base.to_vec());
-    edits.encode(base.len(), value, usize::MAX / 2, &mut body)
-        && delta::apply_body(&body, &mut result, value.len()).is_some()
-        && result == value
 }

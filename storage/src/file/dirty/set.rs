@@ -1,18 +1,19 @@
 //! The dirty records of a store, and their memory.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
+use gridkv_cluster::model::token::hidden::PAGE_KEY_BYTES;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::backend::{LogPosition, Record};
-use crate::disk::{Disk, FileId};
+use crate::disk::FileId;
 use crate::file::index::{KeyId, RecordMeta};
-use crate::file::log::Wal;
 
 /// The memory of a record's entries in the maps, with their unused space.
-const ENTRY_BYTES: usize = size_of::<Dirty>() + 64;
+const ENTRY_BYTES: usize = size_of::<Dirty>() + 112;
 
 /// The live bytes that the deltas of a record have in one file.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +37,8 @@ pub(in crate::file) struct Dirty {
     /// The location and size of the image, and the latest version and expiry.
     pub(in crate::file) meta: RecordMeta,
     pub(in crate::file) image_version: Version,
-    pub(in crate::file) value: Vec<u8>,
+    /// Shared only while it is [lent](crate::Records::lend).
+    pub(in crate::file) value: Rc<Vec<u8>>,
     pub(in crate::file) value_type: ValueType,
     /// The files with its deltas. One may occur more than once.
     pub(super) shares: SmallVec<[Share; 2]>,
@@ -60,7 +62,7 @@ impl Dirty {
             key_id,
             meta,
             image_version: meta.version,
-            value: image.value.to_vec(),
+            value: Rc::new(image.value.to_vec()),
             value_type: image.value_type,
             shares: SmallVec::new(),
             position: LogPosition::default(),
@@ -75,6 +77,15 @@ impl Dirty {
         Record { value: &self.value, value_type: self.value_type, version, expires_at }
     }
 
+    #[inline]
+    fn has_key(&self, key: &[u8]) -> bool {
+        // A comparison of fixed length needs no call.
+        match <&[u8; PAGE_KEY_BYTES]>::try_from(key) {
+            Ok(key) => <&[u8; PAGE_KEY_BYTES]>::try_from(&self.key[..]).is_ok_and(|it| it == key),
+            Err(_) => *self.key == *key,
+        }
+    }
+
     pub(in crate::file) fn payload_bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
@@ -87,12 +98,15 @@ impl Dirty {
         }
     }
 
-    /// Accounts for a delta of `bytes` bytes, which is about to be appended to `log`.
+    /// Accounts for a delta of `bytes` bytes, which is about to be appended at this place.
     #[inline(always)]
-    pub(super) fn on_logged<D: Disk>(&mut self, log: &mut Wal<D>, bytes: usize, now: WallTime) {
-        let (file, position) = log.next_place();
-        log.file_mut(file).live_bytes += bytes as u64;
-        self.add_share(file, bytes as u64);
+    pub(super) fn on_logged(
+        &mut self,
+        (file, position): (FileId, LogPosition),
+        bytes: u64,
+        now: WallTime,
+    ) {
+        self.add_share(file, bytes);
         self.position = position;
         self.accessed_at = now;
     }
@@ -100,23 +114,33 @@ impl Dirty {
     /// Takes all fields of a mutation that has a value.
     #[inline(always)]
     pub(super) fn set(&mut self, mutation: &Mutation<'_>) {
-        self.begin_change(mutation);
-        self.value.clear();
-        self.value.extend_from_slice(mutation.value.unwrap_or_default());
+        let value = self.begin_change(mutation);
+        value.clear();
+        value.extend_from_slice(mutation.value.unwrap_or_default());
     }
 
-    /// Takes all fields of a mutation except its value, and makes room for that.
+    /// Takes all fields of a mutation except its value. Returns the old value, with room for the new one.
     #[inline]
-    pub(super) fn begin_change(&mut self, mutation: &Mutation<'_>) {
+    pub(super) fn begin_change(&mut self, mutation: &Mutation<'_>) -> &mut Vec<u8> {
         (self.meta.version, self.meta.expires_at) = (mutation.version, mutation.expires_at);
         self.value_type = mutation.value_type;
-        self.reserve(mutation.value.map_or(0, <[u8]>::len));
+        self.value_mut(mutation.value.map_or(0, <[u8]>::len))
     }
 
-    /// Makes room for a value of `len` bytes. Doubling would waste much of the budget.
-    pub(super) fn reserve(&mut self, len: usize) {
-        if len > self.value.capacity() {
-            self.value.reserve_exact(len + len / 8 - self.value.len());
+    /// Returns the value, with room for `len` bytes. Doubling would waste much of the budget.
+    #[inline(always)]
+    pub(in crate::file) fn value_mut(&mut self, len: usize) -> &mut Vec<u8> {
+        if Rc::get_mut(&mut self.value).is_none_or(|it| len > it.capacity()) {
+            self.reallocate(len);
+        }
+        Rc::get_mut(&mut self.value).expect("the value is not shared")
+    }
+
+    #[cold]
+    fn reallocate(&mut self, len: usize) {
+        let value = Rc::make_mut(&mut self.value);
+        if len > value.capacity() {
+            value.reserve_exact(len + len / 8 - value.len());
         }
     }
 
@@ -141,7 +165,7 @@ pub(in crate::file) struct DirtySet {
 impl DirtySet {
     #[inline]
     pub(in crate::file) fn get(&self, token: Token, key: &[u8]) -> Option<&Dirty> {
-        self.at(token).filter(|it| *it.key == *key)
+        self.at(token).filter(|it| it.has_key(key))
     }
 
     #[inline]
@@ -166,13 +190,13 @@ impl DirtySet {
     }
 
     /// Like [`Self::update`]. Returns `None` if the token has no dirty record.
-    #[inline]
+    #[inline(always)]
     pub(super) fn try_update<T>(
         &mut self,
         token: Token,
         change: impl FnOnce(&mut Dirty) -> Option<T>,
     ) -> Option<T> {
-        let record = self.records.get_mut(&token)?;
+        let record = &mut **self.records.get_mut(&token)?;
         let (capacity, len) = (record.value.capacity(), record.value.len());
         let result = change(record);
         self.memory_bytes = self.memory_bytes + record.value.capacity() as u64 - capacity as u64;

@@ -12,6 +12,7 @@
 //! carrier that has these bits. An attachment changes neither the type nor the expiry of its record.
 
 use gridkv_cluster::model::delta::{self, VERSION_BYTES};
+use gridkv_cluster::model::token::hidden::PAGE_KEY_BYTES;
 use gridkv_cluster::{NodeId, Timestamp, Version};
 use smallvec::SmallVec;
 
@@ -21,6 +22,8 @@ pub(crate) const KEY_BYTES_MAX: usize = u8::MAX as usize;
 /// Limits the body of one attachment, and the attachments that may precede it.
 pub(crate) const BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = VERSION_BYTES + 3;
+/// The key of a page without its number.
+const PAGE_PREFIX_BYTES: usize = PAGE_KEY_BYTES - 4;
 
 /// Returns what an attachment keeps of the version of its base.
 pub(crate) const fn abridged(base: Version) -> Version {
@@ -95,6 +98,8 @@ pub(crate) struct DeltaBuilder {
     bytes: Vec<u8>,
     /// The offsets of the last attachment and of its body.
     last: (usize, usize),
+    /// The start of the key of the last attachment.
+    prefix: Option<[u8; PAGE_PREFIX_BYTES]>,
 }
 
 impl DeltaBuilder {
@@ -103,79 +108,72 @@ impl DeltaBuilder {
         self.bytes.len() > HEADER_BYTES
     }
 
-    /// Adds an attachment after one with `previous_key`, which is empty for the first. `write` appends its
-    /// body of up to [`BYTES_MAX`]. Returns the length of that, or `None` if it fails or does not fit.
-    #[inline]
+    /// Adds an attachment. Returns false if it does not fit.
+    #[inline(always)]
     pub(crate) fn attach(
         &mut self,
-        (previous_key, key): (&[u8], &[u8]),
+        key: &[u8],
         (base, version): (Version, Version),
-        write: impl FnOnce(&mut Vec<u8>) -> bool,
-    ) -> Option<usize> {
+        body: &[u8],
+    ) -> bool {
         let bytes = &mut self.bytes;
+        if bytes.len() > BYTES_MAX || key.len() > KEY_BYTES_MAX || body.len() > BYTES_MAX {
+            return false;
+        }
         if bytes.is_empty() {
             bytes.extend_from_slice(&[0; HEADER_BYTES]);
         }
-        let (start, shared) = (bytes.len(), delta::common_prefix(previous_key, key));
-        if start > BYTES_MAX || key.len() > KEY_BYTES_MAX {
-            return None;
-        }
-        bytes.extend_from_slice(&[shared as u8, (key.len() - shared) as u8]);
-        bytes.extend_from_slice(&key[shared..]);
+        let start = bytes.len();
         let times = u64::from(version.timestamp.0 as u16) | abridged(base).timestamp.0 << 16;
-        bytes.extend_from_slice(&times.to_le_bytes());
-        let body_start = bytes.len();
-        if !write(bytes) {
-            bytes.truncate(start);
-            return None;
+        let numbers = (times | (body.len() as u64) << 48).to_le_bytes();
+        // The pages of one collection differ only in their numbers.
+        match key.split_first_chunk() {
+            Some((prefix, number @ [_, _, _, _])) if self.prefix.as_ref() == Some(prefix) => {
+                let mut header = [0; 14];
+                header[..2].copy_from_slice(&[PAGE_PREFIX_BYTES as u8, 4]);
+                header[2..6].copy_from_slice(number);
+                header[6..].copy_from_slice(&numbers);
+                bytes.extend_from_slice(&header);
+            }
+            _ => {
+                self.prefix = key.first_chunk().copied();
+                bytes.extend_from_slice(&[0, key.len() as u8]);
+                bytes.extend_from_slice(key);
+                bytes.extend_from_slice(&numbers);
+            }
         }
-        let len = bytes.len() - body_start;
-        let encoded = u16::try_from(len).expect("the body is short").to_le_bytes();
-        bytes[body_start - 2..body_start].copy_from_slice(&encoded);
-        self.last = (start, body_start);
-        Some(len)
+        self.last = (start, bytes.len());
+        bytes.extend_from_slice(body);
+        true
     }
 
-    /// Completes the delta with the carrier's own change, whose body `write` appends. Returns the delta and
-    /// the length of that body, after which [`Self::clear`] must follow. After `None`, nothing has changed.
+    /// Completes the delta with the carrier's own change, and returns it. [`Self::clear`] must follow.
     #[inline]
-    pub(crate) fn finish(
-        &mut self,
-        base: Version,
-        write: impl FnOnce(&mut Vec<u8>) -> bool,
-    ) -> Option<(&[u8], usize)> {
-        let has_attachments = self.has_attachments();
-        if !has_attachments {
+    pub(crate) fn finish(&mut self, base: Version, body: &[u8]) -> &[u8] {
+        if self.has_attachments() {
+            let len =
+                u16::try_from(self.bytes.len() - HEADER_BYTES).expect("the attachments are short");
+            self.bytes[VERSION_BYTES + 1..HEADER_BYTES].copy_from_slice(&len.to_le_bytes());
+        } else {
             self.bytes.resize(VERSION_BYTES, 0);
         }
-        let start = self.bytes.len();
-        if !write(&mut self.bytes) {
-            self.bytes.truncate(if has_attachments { start } else { 0 });
-            return None;
-        }
         self.bytes[..VERSION_BYTES].copy_from_slice(&delta::encode_version(base));
-        if has_attachments {
-            let len = u16::try_from(start - HEADER_BYTES).expect("the attachments are short");
-            self.bytes[VERSION_BYTES + 1..HEADER_BYTES].copy_from_slice(&len.to_le_bytes());
-        }
-        Some((&self.bytes, self.bytes.len() - start))
+        self.bytes.extend_from_slice(body);
+        &self.bytes
     }
 
     /// Like [`Self::finish`], but makes the last attachment, whose base has this version, the carrier.
     pub(crate) fn promote_last(&mut self, base: Version) -> &[u8] {
         let body = self.bytes.split_off(self.last.1);
         self.bytes.truncate(self.last.0);
-        let write = |out: &mut Vec<u8>| {
-            out.extend_from_slice(&body);
-            true
-        };
-        self.finish(base, write).expect("writing the body cannot fail").0
+        self.finish(base, &body)
     }
 
     /// Starts the next delta.
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
+        self.prefix = None;
         self.bytes.shrink_to(8 * BYTES_MAX);
     }
 }
@@ -188,28 +186,22 @@ mod tests {
         Version { timestamp: Timestamp(timestamp), node: NodeId(7) }
     }
 
-    fn write(body: &[u8]) -> impl FnOnce(&mut Vec<u8>) -> bool {
-        move |out| {
-            out.extend_from_slice(body);
-            !body.is_empty()
-        }
-    }
-
     #[test]
     fn attachments_keep_their_format() {
         let (mut builder, base) = (DeltaBuilder::default(), version(0x1_0000_0005));
         let (first, second) = (version(0x1_0000_ffff), version(0x1_0001_0000));
-        builder.attach((b"", b"page1"), (base, first), write(b"a"));
-        assert_eq!(builder.attach((b"page1", b"failed"), (base, first), write(b"")), None);
-        builder.attach((b"page1", b"page2"), (base, second), write(b"bc"));
-        let (delta, _) = builder.finish(base, write(b"own")).unwrap();
-        let expected = b"\x05\0\0\0\x01\0\0\0\x07\0\0\x1d\0\0\x05page1\xff\xff\x05\0\0\0\x01\0a\
-                         \x04\x012\0\0\x05\0\0\0\x02\0bcown";
+        let keys = [b"the prefix of all pages:0001", b"the prefix of all pages:0002"];
+        assert!(builder.attach(keys[0], (base, first), b"a"));
+        assert!(!builder.attach(keys[0], (base, first), &[0; BYTES_MAX + 1]));
+        assert!(builder.attach(keys[1], (base, second), b"bc"));
+        let delta = builder.finish(base, b"own");
+        let expected = b"\x05\0\0\0\x01\0\0\0\x07\0\0\x37\0\0\x1cthe prefix of all pages:0001\
+                         \xff\xff\x05\0\0\0\x01\0a\x18\x040002\0\0\x05\0\0\0\x02\0bcown";
         assert_eq!(delta, expected);
 
         assert_eq!(split(delta).unwrap().0.body, b"own");
         let mut attachments = Attachments::of(delta, version(0x1_0001_0001));
-        for expected in [(&b"page1"[..], first, &b"a"[..]), (b"page2", second, b"bc")] {
+        for expected in [(&keys[0][..], first, &b"a"[..]), (keys[1], second, b"bc")] {
             let (key, version, change) = attachments.next().unwrap();
             assert_eq!((key, version, change.body), expected);
             assert!(change.follows(base) && !change.follows(first));

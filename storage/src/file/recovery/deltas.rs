@@ -91,7 +91,7 @@ impl Chain {
     fn apply(&mut self, outcome: Outcome, change: Change<'_>) {
         self.dirty = self.dirty.take().and_then(|mut dirty| {
             change.follows(dirty.meta.version).then_some(())?;
-            delta::apply_body(change.body, &mut dirty.value, VALUE_LEN_MAX)?;
+            delta::apply_body(change.body, dirty.value_mut(0), VALUE_LEN_MAX)?;
             dirty.meta.version = outcome.version;
             dirty.meta.expires_at = outcome.expires_at;
             dirty.value_type = outcome.value_type;

@@ -25,7 +25,7 @@ pub(super) mod replica;
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::model::token::hidden::{has_pages, is_hidden};
+use gridkv_cluster::model::token::hidden::{has_pages, is_hidden, page_bytes};
 use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, WallTime};
 
 use self::expiry::SWEEP_STEP_SLOTS;
@@ -286,11 +286,18 @@ impl MemoryStorage {
         if self.urgent_sweep.has_progressed() {
             return true;
         }
-        let (mut protected_bytes, mut protected_count) = (0, 0);
+        let (mut protected_bytes, mut paged_bytes, mut protected_count) = (0, 0_u64, 0);
         for slot in protected.iter().filter_map(|token| self.table.find_token(*token)) {
+            let item = self.table.item(slot);
             protected_bytes += self.table.bytes_at(slot);
-            protected_count += u64::from(self.is_candidate(self.table.item(slot)));
+            protected_count += u64::from(self.is_candidate(item));
+            if !self.is_cache && !is_hidden(item.key()) {
+                let bytes = page_bytes(item.value_type(), item.value().unwrap_or_default());
+                paged_bytes = paged_bytes.saturating_add(bytes);
+            }
         }
+        // Pages stay as long as their root does. Some of them may be protected too.
+        let protected_bytes = protected_bytes.max(paged_bytes.min(self.memory_bytes()));
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         let bytes_min = needed_bytes + sketch_bytes + protected_bytes;
         let can_evict = self.eviction != Eviction::Refuse

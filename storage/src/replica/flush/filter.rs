@@ -144,10 +144,11 @@ impl Records for Filter {
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         edits: &[Option<&Edits>],
+        lent: LentEdits<'_>,
         now: WallTime,
     ) {
         let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
-        self.replace(keys, |store| (store.apply_edited(mutations, edits, now), true));
+        self.replace(keys, |store| (store.apply_edited(mutations, edits, lent, now), true));
     }
 
     /// Other threads read nothing while there is a filter.
@@ -159,6 +160,8 @@ impl Records for Filter {
             fn version_on_disk(&self, token: Token, key: &[u8]) -> Option<Version>;
             fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize;
             fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes>;
+            fn lend(&self, token: Token, key: &[u8]) -> Option<&Rc<Vec<u8>>>;
+            fn has_room_for_lent(&self, record_count: usize, payload_bytes: usize) -> bool;
             fn offer(&mut self, buffer: Option<Bytes>);
             fn admit(&mut self, batch: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
             fn admit_consumer(

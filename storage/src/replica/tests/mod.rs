@@ -386,7 +386,7 @@ fn followers_see_changes_at_their_durability() {
         }
         let batch = [set(b"c", 5), set(b"d", 6)];
         fixture.shard.store_mut().admit(&batch, START).unwrap();
-        fixture.shard.apply_all(&batch, &[], START);
+        fixture.shard.apply_all(&batch, &[], LentEdits::default(), START);
         fixture.shard.clear(version(9)).unwrap();
         assert_eq!(fixture.shard.publish_changes(), durability == Durability::None);
         while fixture.shard.store().durable() < fixture.shard.store().appended() {
@@ -423,7 +423,7 @@ fn observer_learns_of_every_change() {
         |it, _, write| it.write(1, write.key, b"value", 2),
         |it, token, write| assert!(it.shard.apply(token, &write, START).is_ok()),
         |it, token, write| it.shard.merge(token, &write, START, Reserve::Repair).unwrap(),
-        |it, token, write| it.shard.apply_all(&[(token, write)], &[], START),
+        |it, token, write| it.shard.apply_all(&[(token, write)], &[], LentEdits::default(), START),
         |it, _, write| it.shard.clear(write.version).unwrap(),
         |it, _, _| assert_eq!(it.shard.store_mut().collect_expired(1_000, WallTime::MAX), 1),
     ];

@@ -138,6 +138,12 @@ fn pop_count(args: &[&[u8]]) -> Result<Option<u64>> {
 
 /// Parses a number or an infinity. Rejects NaN, overflow and underflow.
 fn parse_score(arg: &[u8]) -> Option<f64> {
+    // Most scores are integers. These convert exactly.
+    if let Some(integer) =
+        crate::resp::header::parse_integer(arg).filter(|it| it.unsigned_abs() < 1 << 53)
+    {
+        return Some(integer as f64);
+    }
     let score: f64 = str::from_utf8(arg).ok()?.parse().ok()?;
     let mut mantissa = arg.iter().take_while(|it| !it.eq_ignore_ascii_case(&b'e'));
     let is_out_of_range =

@@ -23,7 +23,9 @@ pub(super) struct AddOptions {
 impl AddOptions {
     /// Parses the options and returns the pairs of score and member that follow them.
     fn parse<'a>(&mut self, mut args: &'a [&'a [u8]]) -> Result<&'a [[&'a [u8]; 2]]> {
-        while let [option, rest @ ..] = args {
+        while let [option, rest @ ..] = args
+            && option.first().is_some_and(u8::is_ascii_alphabetic)
+        {
             match &*keyword(option) {
                 "NX" => self.only_new = true,
                 "XX" => self.only_existing = true,

@@ -302,9 +302,10 @@ impl View {
             Condition::Absent => !self.contains(key)?,
             Condition::Present if !keeps_expiry => self.contains(key)?,
             condition => {
-                let current = self.peek(key)?;
+                let reads_value = matches!(condition, Condition::Equals(_));
+                let current = if reads_value { self.read(key)? } else { self.peek(key)? };
                 previous_expiry = current.and_then(|record| record.expires_at);
-                condition.is_met_by(current)?
+                condition.is_met_by(current)
             }
         };
         if !holds {

@@ -59,7 +59,7 @@ impl View {
         self.aligned = buffer;
         match is_aligned {
             // The first borrow had to end before the buffer was put back.
-            Some(true) => Ok(self.peek(key)?.map(|record| record.value)),
+            Some(true) => self.reread(key).map(Some),
             Some(false) => Ok(Some(&self.aligned)),
             None => Ok(None),
         }

@@ -274,7 +274,8 @@ fn speculative_read_returns_newest_with_one_message() {
 #[test]
 fn reads_of_large_values_are_not_refused() {
     let mut trio = Trio::new();
-    assert_eq!(trio.run(Level::Quorum, &["SETRANGE k 999999 v"]), ":1000000\r\n");
+    let write = format!("SET k {}", "v".repeat(1_000_000));
+    assert_eq!(trio.run(Level::Quorum, &[write]), "+OK\r\n");
     trio.run(Level::Quorum, &["STRLEN k"; 40]);
     (0..40).for_each(|_| trio.advance(1));
     assert_eq!(trio.replies, ":1000000\r\n".repeat(40));

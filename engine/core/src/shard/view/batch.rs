@@ -182,11 +182,6 @@ impl BatchAccess {
         self.last_read.0 = self.last_read.0.max(version);
     }
 
-    /// Records a write of the running command. Does nothing outside a batch.
-    pub(super) const fn on_write(&mut self) {
-        self.has_written |= self.is_active();
-    }
-
     /// Records that the running command has written in parts, so that no other may follow.
     pub(crate) const fn on_parts_written(&mut self) {
         self.has_written = true;

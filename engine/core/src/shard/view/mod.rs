@@ -122,6 +122,8 @@ pub struct View {
     scratch: Vec<u8>,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     pub(crate) aligned: AlignedVec,
+    /// A copy of the last string in pages that was read as a whole, until the next event loop iteration.
+    pub(crate) joined: Vec<u8>,
 }
 
 impl std::fmt::Debug for View {
@@ -171,6 +173,7 @@ impl View {
             spare_writes: WriteSet::default(),
             scratch: Vec::new(),
             aligned: AlignedVec::new(),
+            joined: Vec::new(),
         }
     }
 

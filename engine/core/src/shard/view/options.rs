@@ -5,9 +5,6 @@ use std::time::Duration;
 use gridkv_cluster::{ValueType, Version, WallTime};
 use gridkv_storage::{Durability, Record};
 
-use super::records;
-use crate::error::Result;
-
 /// When a value expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -54,16 +51,15 @@ pub enum Condition {
 }
 
 impl Condition {
-    pub(crate) fn is_met_by(&self, current: Option<Record<'_>>) -> Result<bool> {
-        Ok(match self {
+    /// For [`Condition::Equals`], `current` must be a whole string.
+    pub(crate) fn is_met_by(&self, current: Option<Record<'_>>) -> bool {
+        match self {
             Self::Always => true,
             Self::Absent => current.is_none(),
             Self::Present => current.is_some(),
-            Self::Equals(value) => {
-                records::require_string(current)?.is_some_and(|record| record.value == value)
-            }
+            Self::Equals(value) => current.is_some_and(|record| record.value == value),
             Self::Version(version) => current.is_some_and(|record| record.version == *version),
-        })
+        }
     }
 }
 

@@ -1,7 +1,10 @@
 //! Writes the hidden records of collections.
 
+use std::rc::Rc;
+
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Mutation, Token, ValueType, Version};
+use gridkv_storage::backend::{LentEdit, LentEdits};
 use smallvec::SmallVec;
 
 use super::View;
@@ -10,6 +13,9 @@ use crate::coroutine::checkpoint_for;
 use crate::error::{Result, try_map_all};
 use crate::root::{Id, PageKey};
 use crate::shard::{Key, Shard};
+
+/// The work of reading a page and using its entries, in the units of the work budget.
+pub(crate) const PAGE_WORK: usize = 8 << 10;
 
 /// The new value of a hidden record, or its deletion.
 #[derive(Clone, Copy)]
@@ -52,16 +58,41 @@ impl View {
         self.store().peek_page(key)
     }
 
+    /// Returns a page and its token if the store lends it. See [`gridkv_storage::Records::lend`].
+    #[inline]
+    pub(crate) fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
+        let (shard, key) = (self.shard().filter(|it| it.has_log())?, self.page_key(key));
+        // If the time slice is exhausted, the read that follows reports it.
+        if self.slice.work_left <= PAGE_WORK || self.is_in_overlay(key) {
+            return None;
+        }
+        let page = Rc::clone(shard.replica.store().lend(key.token, key.bytes)?);
+        self.budget.add(page.len());
+        self.slice.work_left -= PAGE_WORK;
+        Some((key.token, page))
+    }
+
+    /// Returns true if [`Self::write_pages`] can take the edits of lent pages. The arguments are as in
+    /// [`gridkv_storage::Records::has_room_for_lent`].
+    #[inline]
+    pub(crate) fn accepts_lent(&self, record_count: usize, payload_bytes: usize) -> bool {
+        let has_room =
+            |it: &Shard| it.replica.store().has_room_for_lent(record_count, payload_bytes);
+        self.overlay.is_none() && self.shard().is_some_and(has_room)
+    }
+
     /// Returns true if the writes of the running command reach a write-ahead log with their edits.
     #[inline]
     pub(crate) fn logs_edits(&self) -> bool {
         self.shard().is_some_and(Shard::has_log) && !self.is_in_batch() && !self.is_dry_run()
     }
 
-    /// Writes or deletes hidden records and a root, either all or none.
+    /// Writes or deletes hidden records and a root, either all or none. `lent` must be empty unless
+    /// [`Self::accepts_lent`].
     pub(crate) fn write_pages(
         &mut self,
         pages: &[PageWrite<'_>],
+        lent: &[LentEdit<'_>],
         root: Option<RootWrite<'_>>,
     ) -> Result<()> {
         let (mut writes, mut edits) = (SmallVec::<[_; 12]>::new(), SmallVec::<[_; 12]>::new());
@@ -92,6 +123,7 @@ impl View {
                 },
             )?;
         }
+        let version = if lent.is_empty() { Version::ZERO } else { self.next_version() };
         for (_, write) in writes.iter_mut() {
             write.version = self.next_version();
         }
@@ -103,7 +135,9 @@ impl View {
             });
         }
         let store = self.source.store();
-        store.admit(writes, self.role).map(|()| store.apply_edited(writes, edits))
+        store.admit(writes, self.role)?;
+        store.apply_edited(writes, edits, LentEdits { version, records: lent });
+        Ok(())
     }
 }
 

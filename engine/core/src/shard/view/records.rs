@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::wire::{VERSION_PAGED_STRINGS, VERSION_WATCHES};
 use gridkv_cluster::{Mutation, NodeId, Token, TokenKey, ValueType, Version, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::SmallVec;
@@ -18,7 +19,7 @@ use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::ChangedKeys;
 use crate::root::content_version;
-use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use crate::shard::{Key, SMALL_VALUE_BYTES, Shard};
 
 /// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
@@ -28,36 +29,12 @@ const LONGEST_VALUE_BYTES_MAX: usize = 16 << 20;
 /// A scratch buffer up to this size is kept as it is.
 const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 
-/// Returns the record, or `WrongType` if it is not a string.
-#[inline]
-pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>> {
-    let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
-    if is_string { Ok(record) } else { Err(Error::WrongType.into()) }
-}
-
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl View {
-    /// Returns the string under `key`, or [`Error::WrongType`] for another type. Counts as an
-    /// access to the key.
-    #[inline]
-    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        require_string(self.lookup::<true>(key)?)
-    }
-
-    /// Like `read`, for the hottest caller. Returns only the value.
+    /// Like [`Self::read_any`], for the hottest caller.
     #[inline(always)]
-    pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
-        match self.lookup::<true>(key)? {
-            Some(Record { value, value_type: ValueType::String, .. }) => Ok(Some(value)),
-            Some(_) => Err(Error::WrongType.into()),
-            None => Ok(None),
-        }
-    }
-
-    /// Like `read`, but treats other types as absent, as multi-key reads do.
-    #[inline]
-    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
+    pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        self.lookup::<true>(key)
     }
 
     /// Returns the record of `key`, of any type. Counts as an access to the key.
@@ -118,11 +95,20 @@ impl View {
 
     /// Returns the content version for a write that maintains `key`, or `None` if it can have none.
     pub(crate) fn version_to_maintain(&mut self, key: Key<'_>) -> Result<Option<Version>> {
-        let is_supported = match &self.source {
-            Source::Store(store) => store.shard.has_content_versions,
-            Source::Copies(copies) => copies.has_content_versions,
-        };
+        let is_supported = self.protocol_version() >= VERSION_WATCHES;
         Ok(self.peek(key)?.filter(|_| is_supported).map(content_version))
+    }
+
+    /// Returns true if all members of the cluster, if any, can read a string in pages.
+    pub(crate) const fn may_page_strings(&self) -> bool {
+        self.protocol_version() >= VERSION_PAGED_STRINGS
+    }
+
+    const fn protocol_version(&self) -> u16 {
+        match &self.source {
+            Source::Store(store) => store.shard.protocol_version,
+            Source::Copies(copies) => copies.protocol_version,
+        }
     }
 
     /// Returns the version of the deletion of an absent key in a cluster, or [`Version::ZERO`] if it has no
@@ -197,21 +183,8 @@ impl View {
         is_patched
     }
 
-    /// Passes the string under `key`, or an empty one, to a function that reads only a little of it.
-    #[inline]
-    pub(crate) fn read_part<T>(
-        &mut self,
-        key: Key<'_>,
-        read: impl FnOnce(&[u8]) -> T,
-    ) -> Result<T> {
-        let value = self.read(key)?.map_or(&[][..], |record| record.value);
-        let (len, result) = (value.len(), read(value));
-        self.budget.refund(len);
-        Ok(result)
-    }
-
-    /// Pads a string with zeros to at least `len` bytes, and puts bytes at ascending offsets within it.
-    /// Keeps the expiry. The cost is that of the edits, except that a transaction copies the value once.
+    /// Pads a whole string with zeros to at least `len` bytes, and puts bytes at ascending offsets within it.
+    /// Keeps the expiry. The cost is that of the edits, except that a transaction copies the value.
     pub(crate) fn overwrite(
         &mut self,
         key: Key<'_>,
@@ -226,13 +199,13 @@ impl View {
             return Err(Error::ValueTooLarge { bytes: len, max_bytes }.into());
         }
         key.check_writable()?;
-        if let Some(Record { value, version, expires_at, .. }) = require_string(self.peek(key)?)? {
+        if let Some(Record { value, version, expires_at, .. }) = self.peek(key)? {
             let (old_len, value_len) = (value.len(), len.max(value.len()));
             self.budget.refund(old_len);
             let changed: SmallVec<[_; 2]> =
                 edits.iter().map(|(at, it)| *at..at + it.len()).collect();
             let patch = Patch { version, value_len, expires_at, changed: &changed, apply: &apply };
-            if self.patch(key, patch) || self.edit_staged(key, len, edits) {
+            if self.patch(key, patch) {
                 self.budget
                     .add(value_len - old_len + changed.iter().map(Range::len).sum::<usize>());
                 self.on_long_value(value_len);
@@ -352,42 +325,6 @@ impl View {
             return Ok(false);
         }
         self.apply(key.token, deletion(key))
-    }
-
-    /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
-    pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize> {
-        let len = self.read_part(key, <[u8]>::len)?;
-        self.overwrite(key, len + suffix.len(), &[(len, suffix)]).map(|()| len + suffix.len())
-    }
-
-    /// Rewrites a string, keeping its expiry. `change` receives a copy of the value and whether the
-    /// key exists. It returns whether to write the copy back, and the caller's result.
-    pub(crate) fn rewrite<T, E: From<Halt>>(
-        &mut self,
-        key: Key<'_>,
-        change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
-    ) -> Result<T, E> {
-        self.with_scratch(|view, scratch| {
-            let current = view.read(key)?;
-            let expires_at = current.and_then(|record| record.expires_at);
-            scratch.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
-            let (must_write, result) = change(scratch, current.is_some())?;
-            if must_write {
-                view.write(key, scratch, expires_at)?;
-            }
-            Ok(result)
-        })
-    }
-
-    pub fn increment_value(&mut self, key: Key<'_>, delta: i64) -> Result<i64> {
-        self.rewrite(key, |value, exists| {
-            let current =
-                if exists { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
-            let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
-            value.clear();
-            value.extend_from_slice(itoa::Buffer::new().format(sum).as_bytes());
-            Ok((true, sum))
-        })
     }
 
     pub(crate) fn latest_version(&self) -> Version {

@@ -80,7 +80,7 @@ pub(crate) struct Copies {
     pub(super) home: Token,
     pub(super) now: WallTime,
     pub(super) flushed_at: Timestamp,
-    pub(super) has_content_versions: bool,
+    pub(super) protocol_version: u16,
     /// Orders the writes. They get their versions when they are committed.
     pub(super) clock: HybridClock,
 }
@@ -104,7 +104,7 @@ impl View {
             home: shard.range.first(),
             now: shard.now,
             flushed_at: shard.flushed_at,
-            has_content_versions: shard.has_content_versions,
+            protocol_version: shard.protocol_version,
             clock: HybridClock::new(NodeId(0), Timestamp::ZERO, DRIFT_MAX),
         });
         let mut view = match self
@@ -134,7 +134,7 @@ impl View {
         self.task_mut().into_iter().for_each(|it| it.reads.take_found());
         let result = work(self);
         // The next task would hold these without a charge, also while it waits for memory.
-        (self.scratch, self.aligned) = Default::default();
+        (self.scratch, self.aligned, self.joined) = Default::default();
         let mut write_set = self.suspend_write_set();
         let writes = write_set.check().map(|()| write_set.take_writes());
         self.recycle_write_set(write_set);

@@ -17,6 +17,7 @@ use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
+use gridkv_storage::backend::LentEdits;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
@@ -68,7 +69,7 @@ pub(crate) struct WriteSet {
     /// The tokens and positions of the first entries. Only a scan adds them.
     ordered: BTreeSet<(Token, usize)>,
     /// The positions written since the outermost active savepoint, with their earlier entries.
-    undo_log: Vec<(usize, Undo)>,
+    undo_log: Vec<(usize, Option<Entry>)>,
     spare: SpareBuffers,
     /// The length of `undo_log` at each active savepoint.
     savepoints: Vec<usize>,
@@ -111,14 +112,6 @@ impl Entry {
         let Self { value_type, version, expires_at, .. } = *self;
         Mutation { key: &self.key, value: self.value.as_deref(), value_type, version, expires_at }
     }
-}
-
-#[derive(Debug)]
-enum Undo {
-    /// The entry that was replaced, if there was one.
-    Entry(Option<Entry>),
-    /// The earlier state of a value that was changed in place, and the offsets of the earlier bytes.
-    Edit { len: usize, version: Version, role: Role, bytes: Vec<(usize, SmallVec<[u8; 16]>)> },
 }
 
 /// Moves the slot, which many keys share, away from the high and low bits that the index uses.
@@ -204,11 +197,8 @@ impl WriteSet {
     pub(super) fn release_savepoint(&mut self) {
         self.savepoints.pop();
         if self.savepoints.is_empty() {
-            while let Some((_, undo)) = self.undo_log.pop() {
-                self.bytes -= match undo {
-                    Undo::Entry(replaced) => Entry::recycle(replaced, &mut self.spare),
-                    Undo::Edit { bytes, .. } => bytes.iter().map(|it| it.1.len()).sum(),
-                };
+            while let Some((_, replaced)) = self.undo_log.pop() {
+                self.bytes -= Entry::recycle(replaced, &mut self.spare);
             }
         }
     }
@@ -217,21 +207,7 @@ impl WriteSet {
     pub(super) fn roll_back(&mut self, savepoint: usize) {
         while self.undo_log.len() > savepoint {
             let dropped = match self.undo_log.pop() {
-                Some((position, Undo::Entry(Some(previous)))) => {
-                    self.insert(Some(position), previous)
-                }
-                Some((position, Undo::Edit { len, version, role, bytes })) => {
-                    let entry = &mut self.entries[position];
-                    let value = entry.value.as_mut().expect("only a value is edited");
-                    for (at, bytes) in bytes.into_iter().rev() {
-                        value[at..][..bytes.len()].copy_from_slice(&bytes);
-                        self.bytes -= bytes.len();
-                    }
-                    self.bytes -= value.len() - len;
-                    value.truncate(len);
-                    (entry.version, entry.role) = (version, role);
-                    None
-                }
+                Some((position, Some(previous))) => self.insert(Some(position), previous),
                 _ => self.pop(),
             };
             self.bytes -= Entry::recycle(dropped, &mut self.spare);
@@ -284,44 +260,10 @@ impl WriteSet {
     /// A rollback needs only the first version of a key after a savepoint.
     #[inline]
     fn must_save(&self, position: Option<usize>, undo_index: usize) -> bool {
-        let is_entry =
-            |it: &(usize, Undo)| matches!(it, (at, Undo::Entry(_)) if Some(*at) == position);
+        let is_entry = |it: &(usize, Option<Entry>)| Some(it.0) == position;
         self.savepoints.last().is_some_and(|savepoint| {
             undo_index < *savepoint || !self.undo_log.get(undo_index).is_some_and(is_entry)
         })
-    }
-
-    /// Like [`View::overwrite`], for a key to which this set has written a value. Returns false for
-    /// another key, or if the set might exceed `bytes_max`.
-    fn edit(
-        &mut self,
-        key: Key<'_>,
-        (len, edits): (usize, &[(usize, &[u8])]),
-        (version, role): (Version, Role),
-        bytes_max: usize,
-    ) -> bool {
-        let Some(position) = self.position(key) else { return false };
-        let must_save = self.must_save(Some(position), self.entries[position].undo_index);
-        let entry = &mut self.entries[position];
-        let is_string = entry.value_type == ValueType::String;
-        let Some(value) = entry.value.as_mut().filter(|_| is_string) else { return false };
-        let (old_len, saved) = (value.len(), if must_save { edits } else { &[] });
-        let growth = len.saturating_sub(old_len) + saved.iter().map(|it| it.1.len()).sum::<usize>();
-        if self.bytes + growth > bytes_max {
-            return false;
-        }
-        working_memory::charge(MemoryUse::Writes, self.bytes + growth);
-        self.bytes += growth;
-        value.resize(len.max(old_len), 0);
-        if must_save {
-            let bytes =
-                saved.iter().map(|(at, it)| (*at, value[*at..][..it.len()].into())).collect();
-            let undo = Undo::Edit { len: old_len, version: entry.version, role: entry.role, bytes };
-            self.undo_log.push((position, undo));
-        }
-        edits.iter().for_each(|(at, bytes)| value[*at..][..bytes.len()].copy_from_slice(bytes));
-        (entry.version, entry.role) = (version, entry.role.min(role));
-        true
     }
 
     /// Adds a write, unless `check` rejects the resulting size in bytes. Its edits are relative to the
@@ -350,7 +292,9 @@ impl WriteSet {
         let edits = edits.and_then(|edits| match existing {
             None => Some(self.spare.copy_edits(edits)),
             Some(existing) => {
-                let mut all = self.spare.copy_edits(existing.edits.as_ref()?);
+                // Longer edits would not be logged, and would be copied for each further write.
+                let is_short = |it: &&Edits| it.body().len() <= existing.bytes() / 2;
+                let mut all = self.spare.copy_edits(existing.edits.as_ref().filter(is_short)?);
                 all.compose(edits);
                 Some(all)
             }
@@ -368,7 +312,7 @@ impl WriteSet {
         };
         let previous = self.insert(position, write);
         if must_save {
-            self.undo_log.push((position.unwrap_or(self.entries.len() - 1), Undo::Entry(previous)));
+            self.undo_log.push((position.unwrap_or(self.entries.len() - 1), previous));
         } else {
             Entry::recycle(previous, &mut self.spare);
         }
@@ -476,30 +420,6 @@ impl View {
         staged
     }
 
-    /// Changes a string that the open write set holds in place. Returns false if it must be written.
-    pub(super) fn edit_staged(
-        &mut self,
-        key: Key<'_>,
-        len: usize,
-        edits: &[(usize, &[u8])],
-    ) -> bool {
-        if !self.has_written(key) {
-            return false;
-        }
-        let is_in_batch = self.is_in_batch();
-        let version = if is_in_batch { self.batch.version() } else { self.next_version() };
-        let copied_bytes = self.task().map_or(0, |it| it.reads.link.key_bytes.get());
-        let bytes_max = self.request_bytes_max().saturating_sub(copied_bytes);
-        let mut writes = self.suspend_write_set();
-        let is_edited = writes.edit(key, (len, edits), (version, self.role), bytes_max);
-        if let Some(record) = writes.read(key).filter(|_| is_edited) {
-            self.changed_keys.on_write(&record.mutation(key.bytes));
-            self.batch.on_write();
-        }
-        self.resume_write_set(writes);
-        is_edited
-    }
-
     /// Fails if a write of the open transaction has exceeded the memory bound.
     pub(crate) fn check_write_set(&self) -> Result<()> {
         match &self.overlay {
@@ -592,9 +512,9 @@ impl View {
         writes.check()?;
         if !writes.is_empty() {
             let mutations = writes.mutations();
-            self.store()
-                .admit(&mutations, writes.role())
-                .map(|()| self.store().apply_edited(&mutations, &writes.edits()))?;
+            self.store().admit(&mutations, writes.role()).map(|()| {
+                self.store().apply_edited(&mutations, &writes.edits(), LentEdits::default())
+            })?;
         }
         self.recycle_write_set(writes);
         Ok(())
@@ -603,7 +523,7 @@ impl View {
     /// Applies the writes of the transaction, which were just admitted.
     fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
-        self.store().apply_edited(&writes.mutations(), &writes.edits());
+        self.store().apply_edited(&writes.mutations(), &writes.edits(), LentEdits::default());
         self.recycle_write_set(writes);
     }
 
@@ -656,19 +576,6 @@ mod tests {
                     );
                     writes.clear();
                     model.clear();
-                }
-                (6..10, _) => {
-                    let (name, at, bytes) = (rng.u8(..30), rng.usize(..8), step.to_be_bytes());
-                    let (key, edits) =
-                        (Key { bytes: &[name], token: token(name) }, [(at, &bytes[..])]);
-                    let change = (Version::ZERO, Role::Producer);
-                    let is_edited = writes.edit(key, (at + 4, &edits), change, usize::MAX);
-                    let value: Option<&mut Vec<u8>> = model.get_mut(&name).and_then(Option::as_mut);
-                    assert_eq!(is_edited, value.is_some());
-                    if let Some(value) = value {
-                        value.resize(value.len().max(at + 4), 0);
-                        value[at..at + 4].copy_from_slice(&bytes);
-                    }
                 }
                 _ => {
                     let (key, value) =

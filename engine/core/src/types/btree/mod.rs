@@ -34,7 +34,7 @@ use std::ops::Range;
 
 use gridkv_cluster::WallTime;
 
-use self::node::{Cell, LeafBuilder, intact};
+use self::node::{Cell, Field, LeafBuilder, intact};
 use self::pager::{HEAD, NEW, PageSource, Pager, TAIL};
 use self::tree::{INLINE_KEY_BYTES, INLINE_VALUE_BYTES};
 pub use self::verify::is_intact;
@@ -43,6 +43,7 @@ use self::visit::within;
 use crate::account::Quota;
 use crate::error::{Error, Halt, Result, try_map_all};
 pub use crate::root::{Kind, type_name};
+use crate::shard::view::pages::PAGE_WORK;
 
 /// The number of trees in a collection.
 pub const TREE_COUNT: usize = 3;
@@ -139,8 +140,12 @@ impl Collection<'_> {
     }
 
     /// Returns the value of `key`.
+    #[inline(always)]
     pub fn get(&mut self, tree: usize, key: &[u8]) -> Result<Option<&[u8]>> {
-        self.seek_key(tree, key)?.then(|| self.field(self.position(), |it| it.value)).transpose()
+        if !self.seek_key(tree, key)? {
+            return Ok(None);
+        }
+        self.field(self.position(), |it| it.value).map(Some)
     }
 
     /// Sets the value of `key`. Returns true if the key is new.
@@ -188,6 +193,21 @@ impl Collection<'_> {
         }
     }
 
+    /// Replaces bytes within the value of `key`, which must exist and have an overflow page.
+    pub(crate) fn overwrite(
+        &mut self,
+        tree: usize,
+        key: &[u8],
+        at: usize,
+        bytes: &[u8],
+    ) -> Result<()> {
+        intact(self.seek_key(tree, key)?.then_some(()))?;
+        let (leaf, index) = self.position();
+        let link = intact(self.pager[leaf].cell(index)?.value.overflow)?;
+        let page = self.load_overflow(link)?;
+        self.pager.overwrite(page, at, bytes)
+    }
+
     /// Adds an entry whose key is greater than all others.
     pub fn append(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<()> {
         if !self.uses_ends(tree) {
@@ -223,7 +243,7 @@ impl Collection<'_> {
         if leaf.len() == 0 {
             return Ok(());
         }
-        self.source.charge(pager::PAGE_WORK / 2)?;
+        self.source.charge(PAGE_WORK / 2)?;
         self.descend_to_rank(tree, self.size(tree))?;
         leaf.finish(&mut self.pager[NEW]);
         self.edit(0)
@@ -403,6 +423,7 @@ impl Collection<'_> {
         tree == 0 && matches!(self.kind, Kind::List | Kind::Stream) && self.pager[0].level() > 0
     }
 
+    #[inline]
     fn seek_key(&mut self, tree: usize, key: &[u8]) -> Result<bool> {
         let head_count = self.pager.sizes[HEAD] as usize;
         let part = match tree {
@@ -429,6 +450,7 @@ impl Collection<'_> {
         self.start_of(path[0].0) + sizes.sum::<u64>()
     }
 
+    #[inline]
     fn insert_entry(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<()> {
         if self.len(tree) >= u32::MAX.into() {
             return Err(Error::Overflow.into());
@@ -441,21 +463,29 @@ impl Collection<'_> {
 
     fn replace_value(&mut self, value: &[u8]) -> Result<()> {
         let (frame, index) = self.position();
-        let old = self.pager[frame].cell(index)?.value.overflow;
-        if old.is_none_or(|link| link.size as usize == value.len())
+        let Field { bytes, overflow: old } = self.pager[frame].cell(index)?.value;
+        if old.is_none() && bytes.len() == value.len() {
+            return if bytes == value {
+                Ok(())
+            } else {
+                self.pager.overwrite_cell((frame, index), value)
+            };
+        }
+        if old.is_some_and(|link| link.size as usize == value.len())
             && self.field((frame, index), |it| it.value)? == value
         {
             return Ok(());
         }
         self.pager.free_overflow(old);
         let value = self.store(value, INLINE_VALUE_BYTES)?;
-        let [node, new] = self.pager.pair([frame, NEW])?;
+        let (node, new) = self.pager.with_new(frame)?;
         Cell { key: node.cell(index)?.key, value }.encode(new);
         self.edit(1)?;
         self.spill()
     }
 
     /// Removes up to `count_max` entries from the leaf of the last search. Returns their number.
+    #[inline(always)]
     fn remove_entries(&mut self, count_max: u64) -> Result<u64> {
         let (frame, index) = self.position();
         let rest = intact(self.pager[frame].count().checked_sub(index).filter(|it| *it > 0))?;

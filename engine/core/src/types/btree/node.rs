@@ -13,14 +13,20 @@
 //!
 //! Only the header is validated in advance. Every access checks its own offsets.
 
+use std::cmp::Ordering;
 use std::ops::Range;
+use std::rc::Rc;
 
-use gridkv_cluster::model::edits::{Edits, Run};
+use gridkv_cluster::model::edits::{self, Edits, PAGE_HEADER_BYTES as HEADER_BYTES, offset};
+pub(super) use gridkv_cluster::model::edits::{Cells, short};
 
 use crate::error::{Error, Result};
 use crate::root::Link;
 
-const HEADER_BYTES: usize = 3;
+/// The stamp follows the node in its page.
+pub(super) const STAMP_BYTES: usize = 4;
+/// The edits of a node may exceed half of its size by this much, before it counts as new.
+const EDIT_SLACK_BYTES: usize = 64;
 /// Bounds the recursion over a damaged tree.
 const LEVEL_MAX: u8 = 40;
 /// The key follows its length of two bytes.
@@ -30,12 +36,16 @@ const LONG_KEY: u8 = 127;
 const LONG_VALUE: u8 = 128;
 pub(super) const PREFIX_BYTES: usize = 48;
 
-/// For each length of a short key, the bits of a word that belong to its [`key_prefix`].
-const PREFIX_MASKS: [u64; MEDIUM_KEY as usize] = {
-    let (mut masks, mut len) = ([u64::MAX; _], 0);
-    while len < 8 {
-        masks[len] = !(u64::MAX >> (8 * len));
-        len += 1;
+/// For each tag, the bits of the next eight bytes that belong to the [`key_prefix`] of its cell. The mask
+/// is 0 if the cell must be decoded instead.
+const PREFIX_MASKS: [u64; 256] = {
+    let (mut masks, mut tag) = ([0; _], 0);
+    while tag < masks.len() {
+        let len = tag & !(LONG_VALUE as usize);
+        if len != MEDIUM_KEY as usize {
+            masks[tag] = !u64::MAX.unbounded_shr(8 * len as u32);
+        }
+        tag += 1;
     }
     masks
 };
@@ -95,7 +105,7 @@ impl<'a> Cell<'a> {
     }
 
     /// Makes `out` a node with only this cell.
-    #[inline]
+    #[inline(always)]
     pub(super) fn encode(self, node: &mut Node) {
         let out = node.rewrite();
         out.extend_from_slice(&[0, 1, 0, 0, 0]);
@@ -119,6 +129,7 @@ impl<'a> Cell<'a> {
         }
         match value.overflow {
             Some(link) => out.extend_from_slice(&link.encode()),
+            None if value.bytes.is_empty() => {}
             None => out.extend_from_slice(value.bytes),
         }
     }
@@ -153,39 +164,156 @@ impl LeafBuilder {
     }
 }
 
-/// Encodes the low 16 bits of a number.
-pub(super) const fn short(number: usize) -> [u8; 2] {
-    let [low, high, ..] = number.to_le_bytes();
-    [low, high]
+/// The result of [`Slots::find`].
+pub(super) enum Found {
+    /// The cell at this index has the key.
+    At(usize),
+    /// The key belongs before the cell at this index.
+    Before(usize),
+    /// The keys of these cells must be compared.
+    Among(Range<usize>),
 }
 
-/// Consecutive cells of a node.
+/// A node whose header has been decoded.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Cells<'a> {
-    /// The offset of the first cell.
-    start: usize,
+pub(super) struct Slots<'a> {
+    pub(super) level: u8,
+    /// The end offset of each cell.
     ends: &'a [[u8; 2]],
-    bytes: &'a [u8],
+    cells: &'a [u8],
+}
+
+impl<'a> Slots<'a> {
+    /// Checks the header of a node that should have `size` entries below it.
+    #[inline(always)]
+    pub(super) fn is_valid(self, size: u32) -> bool {
+        self.ends.last().is_some_and(|end| offset(*end) == self.cells.len())
+            && (self.level > 0 || self.ends.len() == size as usize)
+    }
+
+    #[inline(always)]
+    fn cells(self, range: Range<usize>) -> Option<Cells<'a>> {
+        let ends = self.ends.get(range.clone())?;
+        let start = self.ends[..range.start].last().map_or(0, |end| offset(*end));
+        let bytes = self.cells.get(start..ends.last().map_or(start, |end| offset(*end)))?;
+        Some(Cells { start, ends, bytes })
+    }
+
+    #[inline(always)]
+    fn cell(self, index: usize) -> Option<Cell<'a>> {
+        Cell::decode(self.cells(index..index + 1)?.bytes)
+    }
+
+    /// Returns the link with which a cell of an inner node ends.
+    #[inline(always)]
+    pub(super) fn child(self, index: usize) -> Option<Link> {
+        Link::decode(self.cells.get(..offset(*self.ends.get(index)?))?)
+    }
+
+    /// Returns the size that the node would have after [`Node::splice`].
+    #[inline(always)]
+    pub(super) fn len_after(self, range: Range<usize>, new: Cells<'_>) -> Option<usize> {
+        let old = self.cells(range)?;
+        let count = self.ends.len() - old.ends.len() + new.ends.len();
+        Some(HEADER_BYTES + 2 * count + self.cells.len() - old.bytes.len() + new.bytes.len())
+    }
+
+    /// Searches for a key that has this [`key_prefix`], without the first cell of an inner node. It compares
+    /// prefixes, which needs no unpredictable branch, and then at most one key.
+    #[inline(always)]
+    pub(super) fn find(self, key: &[u8], prefix: u64) -> Found {
+        let Some((_, starts)) = self.ends.split_last() else {
+            return Found::Before(usize::from(self.level > 0));
+        };
+        let count = count_below(self.cells, starts, prefix);
+        let mut low = 1 + count.unwrap_or_else(|| count_decoded_below(self.cells, starts, prefix));
+        if low == 1 && self.level == 0 && self.prefix_at(0) >= prefix {
+            low = 0;
+        } else if starts.get(low - 1).is_none_or(|start| self.prefix_at(offset(*start)) > prefix) {
+            return Found::Before(low);
+        }
+        match self.cell(low).filter(|it| it.key.overflow.is_none()).map(|it| it.key.bytes.cmp(key))
+        {
+            Some(Ordering::Equal) => Found::At(low),
+            Some(Ordering::Greater) => Found::Before(low),
+            // Few keys have equal prefixes, or else all do.
+            _ => match starts[low..]
+                .iter()
+                .take(2)
+                .position(|it| self.prefix_at(offset(*it)) > prefix)
+            {
+                Some(count) => Found::Among(low..low + 1 + count),
+                None => Found::Among(low..self.ends.len()),
+            },
+        }
+    }
+
+    /// Returns the [`key_prefix`] of the cell at an offset.
+    #[inline(always)]
+    fn prefix_at(self, start: usize) -> u64 {
+        short_prefix(self.cells, start).unwrap_or_else(|| decode_prefix(self.cells, start))
+    }
+}
+
+/// Returns the [`key_prefix`] of the cell at an offset, unless it must be decoded for that.
+#[inline(always)]
+fn short_prefix(cells: &[u8], start: usize) -> Option<u64> {
+    let [tag, word @ ..] = cells.get(start..start + 9)?.first_chunk::<9>()?;
+    let mask = PREFIX_MASKS[usize::from(*tag)];
+    (mask != 0).then(|| u64::from_be_bytes(*word) & mask)
+}
+
+/// Like [`short_prefix`], for any cell. A damaged one has the prefix 0.
+#[cold]
+fn decode_prefix(cells: &[u8], start: usize) -> u64 {
+    cells.get(start..).and_then(Cell::decode).map_or(0, |cell| key_prefix(cell.key.bytes))
+}
+
+/// Returns how many of the cells with these offsets have a lower prefix, or `None` if one must be decoded.
+// Within a larger function, the loop would run out of registers.
+#[inline(never)]
+fn count_below(cells: &[u8], starts: &[[u8; 2]], prefix: u64) -> Option<usize> {
+    let mut rest = starts;
+    while let (before, [middle, after @ ..]) = rest.split_at(rest.len() / 2) {
+        let is_below = short_prefix(cells, offset(*middle))? < prefix;
+        rest = std::hint::select_unpredictable(is_below, after, before);
+    }
+    Some((rest.as_ptr().addr() - starts.as_ptr().addr()) / size_of::<[u8; 2]>())
+}
+
+#[cold]
+fn count_decoded_below(cells: &[u8], starts: &[[u8; 2]], prefix: u64) -> usize {
+    let prefix_at =
+        |start| short_prefix(cells, start).unwrap_or_else(|| decode_prefix(cells, start));
+    starts.partition_point(|start| prefix_at(offset(*start)) < prefix)
 }
 
 /// The contents of a page. No bytes are an empty leaf.
+///
+/// A node reads a page that the store has lent without copying it. [`Node::splice`], [`Node::relink`] and
+/// [`Node::overwrite`] then only record their edits, which the store applies when the command commits.
+/// Such a node must be [copied](Node::own) before it is used again.
 #[derive(Default)]
 pub(crate) struct Node {
+    /// Empty while the page is lent.
     bytes: Vec<u8>,
-    /// What remains of the stored record. Every change of the bytes must update it.
+    lent: Option<Rc<Vec<u8>>>,
+    /// The changes since the stored record. Every change of the bytes must update them.
     edits: Edits,
 }
 
 impl Node {
-    #[inline]
+    #[inline(always)]
     pub(super) fn bytes(&self) -> &[u8] {
-        &self.bytes
+        let Some(page) = &self.lent else { return &self.bytes };
+        debug_assert!(!self.edits.has_operations(), "a lent page does not show its edits");
+        page.split_last_chunk::<STAMP_BYTES>().map_or(&[], |it| it.0)
     }
 
     /// Returns the size in bytes.
     #[inline]
-    pub(super) const fn len(&self) -> usize {
-        self.bytes.len()
+    pub(super) fn len(&self) -> usize {
+        self.bytes().len()
     }
 
     #[inline]
@@ -193,12 +321,47 @@ impl Node {
         &self.edits
     }
 
-    /// Fills an empty node with stored bytes. Given their offset in their record, it tracks its edits.
+    /// Fills an empty node with stored bytes.
     #[inline]
-    pub(super) fn load(&mut self, bytes: &[u8], offset: Option<usize>) {
+    pub(super) fn load(&mut self, bytes: &[u8], tracks_edits: bool) {
         self.bytes.extend_from_slice(bytes);
-        if let Some(offset) = offset {
-            self.edits.push(Run::new(offset..offset + bytes.len(), 0));
+        if tracks_edits {
+            self.edits.start();
+        }
+    }
+
+    /// Fills an empty node with a page, including its stamp.
+    #[inline]
+    pub(super) fn load_lent(&mut self, page: Rc<Vec<u8>>) {
+        self.lent = Some(page);
+        self.edits.start();
+    }
+
+    #[inline]
+    pub(super) const fn is_lent(&self) -> bool {
+        self.lent.is_some()
+    }
+
+    /// Returns a lent page to the store. Only its edits remain.
+    #[inline]
+    pub(super) fn give_back(&mut self) -> bool {
+        self.lent.take().is_some()
+    }
+
+    /// Copies a lent page, and applies its edits to the copy.
+    #[inline(always)]
+    pub(super) fn own(&mut self) {
+        if self.is_lent() {
+            self.own_sealed();
+            self.bytes.truncate(self.bytes.len() - STAMP_BYTES);
+        }
+    }
+
+    /// Like [`Node::own`], after [`Node::seal`].
+    pub(super) fn own_sealed(&mut self) {
+        if let Some(page) = self.lent.take() {
+            self.bytes.extend_from_slice(&page);
+            self.edits.apply(&mut self.bytes).expect("the edits were checked against the page");
         }
     }
 
@@ -211,48 +374,71 @@ impl Node {
 
     #[inline]
     pub(super) fn clear(&mut self) {
+        self.lent = None;
         self.bytes.clear();
         self.edits.clear();
     }
 
-    /// Exchanges the contents of nodes that belong to different records.
+    /// Exchanges the contents of nodes that belong to different records, and are not lent.
     pub(super) fn swap(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.bytes, &mut other.bytes);
         self.edits.clear();
         other.edits.clear();
     }
 
+    /// Replaces bytes without moving any.
+    #[inline]
+    pub(super) fn overwrite(&mut self, at: usize, bytes: &[u8]) -> Result<()> {
+        let range = at..at + bytes.len();
+        intact((range.end <= self.len().min(edits::OFFSET_MAX)).then_some(()))?;
+        self.edits.replace(range.clone(), bytes);
+        if !self.is_lent() {
+            self.bytes[range].copy_from_slice(bytes);
+            self.limit_edits();
+        }
+        Ok(())
+    }
+
+    /// Replaces the last bytes of a cell, which must have that many.
+    #[inline]
+    pub(super) fn overwrite_end(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
+        let (end, []) = self.cell_end(index)?;
+        self.overwrite(end - bytes.len(), bytes)
+    }
+
+    /// Stops recording edits that have become too long to be worth logging. The node must not be lent.
+    #[inline]
+    fn limit_edits(&mut self) {
+        if self.edits.body().len() > self.bytes.len() / 2 + EDIT_SLACK_BYTES {
+            self.edits.clear();
+        }
+    }
+
     /// Appends the stamp, which makes the node a page.
     #[inline]
     pub(super) fn seal(&mut self, stamp: u32) {
-        self.bytes.extend_from_slice(&stamp.to_le_bytes());
+        self.edits.set_tail(stamp.to_le_bytes());
+        if !self.is_lent() {
+            self.bytes.extend_from_slice(&stamp.to_le_bytes());
+        }
+    }
+
+    /// Returns the parts of the node. They are empty if its header is damaged.
+    #[inline(always)]
+    pub(super) fn slots(&self) -> Slots<'_> {
+        let [level, low, high, rest @ ..] = self.bytes() else { return Slots::default() };
+        let (ends, cells) = rest.split_at_checked(2 * offset([*low, *high])).unwrap_or_default();
+        Slots { level: LEVEL_MAX.min(*level), ends: ends.as_chunks().0, cells }
     }
 
     #[inline]
     pub(super) fn level(&self) -> u8 {
-        self.bytes.first().map_or(0, |level| LEVEL_MAX.min(*level))
-    }
-
-    /// Returns the end offsets and the bytes of all cells.
-    #[inline(always)]
-    fn parts(&self) -> (&[[u8; 2]], &[u8]) {
-        let [_, low, high, rest @ ..] = &self.bytes[..] else { return (&[], &[]) };
-        let count = usize::from(u16::from_le_bytes([*low, *high]));
-        let (ends, cells) = rest.split_at_checked(2 * count).unwrap_or_default();
-        (ends.as_chunks().0, cells)
+        self.slots().level
     }
 
     #[inline]
     pub(super) fn count(&self) -> usize {
-        self.parts().0.len()
-    }
-
-    /// Checks the header of a node that should have `size` entries below it.
-    #[inline]
-    pub(super) fn is_valid(&self, size: u32) -> bool {
-        let (ends, cells) = self.parts();
-        ends.last().is_some_and(|end| offset(*end) == cells.len())
-            && (self.level() > 0 || ends.len() == size as usize)
+        self.slots().ends.len()
     }
 
     pub(super) fn reset(&mut self, level: u8) {
@@ -261,91 +447,59 @@ impl Node {
 
     #[inline(always)]
     pub(super) fn cells(&self, range: Range<usize>) -> Result<Cells<'_>> {
-        let (all, cells) = self.parts();
-        let ends = intact(all.get(range.clone()))?;
-        let start = all[..range.start].last().map_or(0, |end| offset(*end));
-        let bytes = intact(cells.get(start..ends.last().map_or(start, |end| offset(*end))))?;
-        Ok(Cells { start, ends, bytes })
+        intact(self.slots().cells(range))
     }
 
     #[inline]
     pub(super) fn all(&self) -> Cells<'_> {
-        let (ends, bytes) = self.parts();
-        Cells { start: 0, ends, bytes }
+        let Slots { ends, cells, .. } = self.slots();
+        Cells { start: 0, ends, bytes: cells }
     }
 
     #[inline(always)]
     pub(super) fn cell(&self, index: usize) -> Result<Cell<'_>> {
-        intact(Cell::decode(self.cells(index..index + 1)?.bytes))
+        intact(self.slots().cell(index))
     }
 
     #[inline]
     pub(super) fn child(&self, index: usize) -> Result<Link> {
-        intact(Link::decode(self.bytes.get(..self.link_end(index)?).unwrap_or_default()))
+        intact(self.slots().child(index))
     }
 
-    /// Returns the offset after a cell of an inner node, which ends with its link.
+    /// Returns the offset after a cell, and the last `N` bytes before that.
     #[inline(always)]
-    fn link_end(&self, index: usize) -> Result<usize> {
-        let ends = self.parts().0;
+    fn cell_end<const N: usize>(&self, index: usize) -> Result<(usize, [u8; N])> {
+        let Slots { ends, cells, .. } = self.slots();
         let end = offset(*intact(ends.get(index))?);
-        let start = index.checked_sub(1).map_or(0, |it| offset(ends[it]));
-        intact((start + Link::BYTES < end).then_some(HEADER_BYTES + 2 * ends.len() + end))
+        let last = intact(cells.get(..end).and_then(<[u8]>::last_chunk))?;
+        Ok((HEADER_BYTES + 2 * ends.len() + end, *last))
     }
 
-    #[inline]
+    /// Replaces the link of a cell. The node must not be lent.
     pub(super) fn set_child(&mut self, index: usize, link: Link) -> Result<()> {
-        let (end, encoded) = (self.link_end(index)?, link.encode());
-        let old: &mut [u8; Link::BYTES] =
-            intact(self.bytes.get_mut(..end).and_then(<[u8]>::last_chunk_mut))?;
-        // Usually the page number and the high bytes of the size stay.
-        let changed = match (old[..4] == encoded[..4], old[10..] == encoded[10..]) {
-            (true, true) => end - 8..end - 2,
-            _ => end - Link::BYTES..end,
-        };
-        *old = encoded;
-        self.edits.overwrite(changed);
-        Ok(())
+        let (end, _) = self.cell_end::<{ Link::BYTES }>(index)?;
+        self.overwrite(end - Link::BYTES, &link.encode())
     }
 
-    /// Returns a range of the cells from `first` on, which is 0 or 1. The keys before it have a lower [`key_prefix`]
-    /// than `prefix`, and those after it a higher one. The search has no unpredictable branches.
-    #[inline]
-    pub(super) fn narrow(&self, first: usize, prefix: u64) -> Range<usize> {
-        let (ends, cells) = self.parts();
-        let prefix_of = |index: usize, start: usize| match cells.get(start..start + 9) {
-            Some(&[len @ ..MEDIUM_KEY, a, b, c, d, e, f, g, h]) => {
-                u64::from_be_bytes([a, b, c, d, e, f, g, h]) & PREFIX_MASKS[usize::from(len)]
-            }
-            _ => self.decode_prefix(index),
-        };
-        let Some((_, starts)) = ends.split_last() else { return first..first };
-        // The cell after the one with this end offset.
-        let prefix_after = |end: &[u8; 2]| {
-            let index = (std::ptr::from_ref(end).addr() - starts.as_ptr().addr()) / 2 + 1;
-            prefix_of(index, offset(*end))
-        };
-        let mut low = 1 + starts.partition_point(|end| prefix_after(end) < prefix);
-        let after = low;
-        if low == 1 && first == 0 && prefix_of(0, 0) >= prefix {
-            low = 0;
+    /// Gives the link with which a cell ends a new stamp, and adds `growth` to its size.
+    #[inline(always)]
+    pub(super) fn relink(&mut self, index: usize, stamp: u32, growth: i64) -> Result<()> {
+        let (end, old) = self.cell_end(index)?;
+        let size = (u64::from_le_bytes(old) >> 32).wrapping_add_signed(growth);
+        intact((size <= u32::MAX.into() && end <= edits::OFFSET_MAX).then_some(()))?;
+        let word = (u64::from(stamp) | size << 32).to_le_bytes();
+        self.edits.set_word(end - word.len(), word);
+        if let Some(stored) = self.bytes.get_mut(..end).and_then(<[u8]>::last_chunk_mut) {
+            *stored = word;
+            self.limit_edits();
         }
-        // Few keys have equal prefixes, or else all do.
-        let equal_count =
-            starts[after - 1..].iter().take(2).position(|it| prefix_after(it) > prefix);
-        low..equal_count.map_or(ends.len(), |count| after + count)
-    }
-
-    /// A damaged cell has the prefix 0.
-    #[inline(never)]
-    fn decode_prefix(&self, index: usize) -> u64 {
-        self.cell(index).map_or(0, |cell| key_prefix(cell.key.bytes))
+        Ok(())
     }
 
     /// Returns the number of entries below each child of an inner node.
     #[inline]
     pub(super) fn sizes(&self) -> impl Iterator<Item = u64> {
-        let (ends, cells) = self.parts();
+        let Slots { ends, cells, .. } = self.slots();
         let size = |end: &[u8; 2]| cells.get(..offset(*end))?.last_chunk().copied();
         ends.iter().map(move |end| size(end).map_or(0, u32::from_le_bytes).into())
     }
@@ -357,67 +511,28 @@ impl Node {
 
     /// Returns the number of leading cells that fit into `bytes`.
     pub(super) fn count_within(&self, bytes: usize) -> usize {
-        let ends = self.parts().0.iter().zip(1..);
+        let ends = self.slots().ends.iter().zip(1..);
         ends.take_while(|(end, count)| offset(**end) + 2 * count <= bytes).count()
     }
 
-    /// Replaces the cells in `range`.
+    /// Replaces the cells in `range`. For a lent page, [`Slots::len_after`] must have accepted them.
+    #[inline(always)]
     pub(super) fn splice(&mut self, range: Range<usize>, new: Cells<'_>) -> Result<()> {
+        if self.is_lent() {
+            self.edits.splice(range, new);
+            return Ok(());
+        }
+        self.splice_owned(range, new)
+    }
+
+    fn splice_owned(&mut self, range: Range<usize>, new: Cells<'_>) -> Result<()> {
         if self.count() == 0 {
             self.reset(self.level());
         }
-        let Cells { start, bytes: old, .. } = self.cells(range.clone())?;
-        let (old_bytes, old_count, old_len) = (old.len(), self.count(), self.bytes.len());
-        let count = old_count - range.len() + new.ends.len();
-        let (old_at, at) = (HEADER_BYTES + 2 * old_count + start, HEADER_BYTES + 2 * count + start);
-        let (suffix, suffix_to) = (old_at + old_bytes..old_len, at + new.bytes.len());
-        let len = suffix_to + suffix.len();
-        intact(u16::try_from(len).ok())?;
-        if (range.len(), new.ends.len(), old_bytes) == (1, 1, new.bytes.len()) {
-            self.bytes[at..suffix_to].copy_from_slice(new.bytes);
-            self.edits.overwrite(at..suffix_to);
-            return Ok(());
-        }
-        let growth = u16::from_le_bytes(short(new.bytes.len().wrapping_sub(old_bytes)));
-        let end_at = |index: usize| HEADER_BYTES + 2 * index;
-        if !self.edits.is_empty() {
-            let later_ends = end_at(range.end)..end_at(old_count);
-            self.edits.apply(&[
-                Run::new(0..1, 0),
-                Run::new(end_at(0)..end_at(range.start), end_at(0)),
-                Run::new(later_ends, end_at(range.start + new.ends.len())).with_addend(growth),
-                Run::new(end_at(old_count)..old_at, end_at(count)),
-                Run::new(suffix.clone(), suffix_to),
-            ]);
-        }
-        // The later offsets and the earlier cells move together.
-        let middle = end_at(range.end)..old_at;
-        let middle_to = at - middle.len();
-        let bytes = &mut self.bytes;
-        bytes.resize(len.max(old_len), 0);
-        if count < old_count {
-            bytes.copy_within(middle.clone(), middle_to);
-        }
-        bytes.copy_within(suffix, suffix_to);
-        if count > old_count {
-            bytes.copy_within(middle, middle_to);
-        }
-        bytes[at..suffix_to].copy_from_slice(new.bytes);
-        bytes.truncate(len);
-        bytes[1..HEADER_BYTES].copy_from_slice(&short(count));
-        let ends = &mut bytes[HEADER_BYTES..].as_chunks_mut().0[range.start..count];
-        let (added, later) = ends.split_at_mut(new.ends.len());
-        for (end, source) in added.iter_mut().zip(new.ends) {
-            *end = short((offset(*source) + start).wrapping_sub(new.start));
-        }
-        for end in later {
-            *end = u16::from_le_bytes(*end).wrapping_add(growth).to_le_bytes();
-        }
+        self.edits.splice(range.clone(), new);
+        intact(edits::splice(&mut self.bytes, 0, range, new))?;
+        intact((self.bytes.len() + STAMP_BYTES <= edits::OFFSET_MAX).then_some(()))?;
+        self.limit_edits();
         Ok(())
     }
-}
-
-#[inline(always)]
-fn offset(end: [u8; 2]) -> usize {
-    u16::from_le_bytes(end).into()
 }

@@ -1,20 +1,21 @@
 //! Opens [collections](super) on a view, and writes their changes atomically.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 
 use gridkv_cluster::model::delta::VALUE_BYTES_MIN;
 use gridkv_cluster::model::edits::Edits;
-use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::{OWNER_BYTES_UNIT, is_hidden};
 use gridkv_cluster::{Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use super::Collection;
-use super::pager::{PAGE_WORK, PageSource, Pager};
+use super::pager::{PageSource, Pager};
 use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
-use crate::shard::view::pages::{PageWrite, RootWrite, mutation};
+use crate::shard::view::pages::{PAGE_WORK, PageWrite, RootWrite, mutation};
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
 
 const SPARE_COUNT_MAX: usize = 8;
@@ -59,6 +60,10 @@ impl PageSource for View {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         self.charge_work(PAGE_WORK)?;
         self.peek_page(key)
+    }
+
+    fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
+        Self::lend_page(self, key)
     }
 
     fn on_new_consumer(&self) {
@@ -263,11 +268,12 @@ fn write_collection(
     Buffers { pager, root, root_edits, owner }: &mut Buffers,
 ) -> Result<()> {
     view.check_sizes(key, &[])?;
-    let has_pages = pager.seal();
+    let sealed = pager.seal();
+    let has_pages = sealed.is_some();
     if has_pages && pager.stored_page_count == 0 {
         assign_id(view, key, &mut pager.paging)?;
     }
-    let parts_at = pager.encode_root(kind, root);
+    let parts = pager.encode_root(kind, root);
     if content_version.is_some() {
         crate::root::set_content_version(root, content_version);
     }
@@ -277,27 +283,34 @@ fn write_collection(
     }
     let value = (!pager.is_empty(kind)).then_some(&root[..]);
     let edits = value.filter(|it| has_pages || it.len() >= VALUE_BYTES_MIN);
-    let edits = edits.and_then(|root| pager.root_edits((root, parts_at), root_edits));
+    let edits = edits.and_then(|root| pager.root_edits((root, parts), root_edits));
     let mutation = mutation(key.bytes, value).with_expiry(value.and(expires_at));
+    let root_bytes = key.bytes.len() + root.len();
     let root = Some(RootWrite { token: key.token, mutation, edits });
     if !has_pages && edits.is_some() {
-        return view.write_pages(&[], root);
+        return view.write_pages(&[], &[], root);
     }
-    if !has_pages {
+    let Some(sealed) = sealed else {
         view.budget().add(value.map_or(0, <[u8]>::len));
         return view.apply(key.token, mutation).map(drop);
+    };
+    let owner_bytes = key.bytes.len() + 2 * OWNER_BYTES_UNIT;
+    let payload_bytes = sealed.payload_bytes + root_bytes + owner_bytes;
+    if sealed.has_lent && !view.accepts_lent(sealed.count + 2, payload_bytes) {
+        pager.own_sealed();
     }
-    let mut pages = SmallVec::<[_; 12]>::new();
-    pager.changes().for_each(|page| pages.push(page));
     let Paging { id, page_count, bytes, .. } = pager.paging;
-    if bytes == 0 && !pager.has_trunks() {
+    let (has_trunks, has_grown) = (pager.has_trunks(), page_count != pager.stored_page_count);
+    let (mut pages, mut lent) = (SmallVec::new(), SmallVec::new());
+    pager.take_changes(&mut pages, &mut lent);
+    if bytes == 0 && !has_trunks {
         pages.push(PageWrite::whole(id.owner_key(), None));
-    } else if page_count != pager.stored_page_count || view.leader_slot().is_some() {
+    } else if has_grown || view.leader_slot().is_some() {
         // A cluster flushes by version, and no page may outlast its owner.
         Owner { root_key: key.bytes, page_count }.encode(owner);
         pages.push(PageWrite::whole(id.owner_key(), Some(owner)));
     }
-    view.write_pages(&pages, root)
+    view.write_pages(&pages, &lent, root)
 }
 
 /// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.

@@ -113,6 +113,6 @@ pub(crate) fn delete_orphans(
     let next_page = first.saturating_add(STEP_PAGE_COUNT).min(page_count);
     let is_last = next_page == page_count;
     let keys = (first..next_page).map(|it| id.page_key(it)).chain(is_last.then_some(owner_key));
-    view.write_pages(&keys.map(|key| PageWrite::whole(key, None)).collect::<Vec<_>>(), None)?;
+    view.write_pages(&keys.map(|key| PageWrite::whole(key, None)).collect::<Vec<_>>(), &[], None)?;
     Ok(if is_last { Deletion::Complete } else { Deletion::Partial(Cursor { version, next_page }) })
 }

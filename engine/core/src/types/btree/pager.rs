@@ -10,15 +10,19 @@
 //! trunk pages, as in SQLite's free list.
 
 use std::ops::{Index, IndexMut, Range};
+use std::rc::Rc;
 
-use gridkv_cluster::model::edits::{Edits, Run};
+use gridkv_cluster::Token;
+use gridkv_cluster::model::edits::{self, Edits};
 use gridkv_cluster::model::token::hidden::PAGED;
+use gridkv_storage::backend::LentEdit;
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 
 use super::TREE_COUNT;
-use super::node::{Node, intact, short};
+use super::node::{Node, STAMP_BYTES, intact, short};
 use crate::account::Quota;
-use crate::coroutine::paced;
+use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
 use crate::root::{
     CONTENT_VERSION_BYTES, DETACHED, Id, Kind, Link, MAINTAINED, PageKey, Paging, take,
@@ -47,8 +51,6 @@ const CLEAN_COUNT_MAX: usize = 1_024;
 const CLEAN_LONG_BYTES_MAX: usize = 1 << 20;
 /// A task reads longer overflow pages one at a time.
 pub(super) const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
-/// The work of reading a page and using its entries, in the units of the work budget.
-pub(super) const PAGE_WORK: usize = 8 << 10;
 /// The approximate time of a search and a change in pages that are loaded, in nanoseconds.
 const SEARCH_WORK: usize = 256;
 const SEARCHES_PER_CHARGE: usize = 64;
@@ -57,6 +59,11 @@ const SEARCHES_PER_CHARGE: usize = 64;
 pub(crate) trait PageSource {
     /// Returns the value of a page. After [`Halt::Wait`](crate::error::Halt::Wait), further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
+
+    /// Returns a page and its token if the store lends it, which spares [`PageSource::read_page`] and a copy.
+    fn lend_page(&mut self, _key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
+        None
+    }
 
     /// Handles a page that is missing or has the wrong stamp. On success, it is read once more.
     fn on_bad_page(&mut self, _key: &PageKey) -> Result<()> {
@@ -121,6 +128,9 @@ struct Frame {
     state: State,
     /// The share of the stored page in [`Paging::bytes`].
     stored_bytes: usize,
+    /// For a lent page, its token, and the size of the node after its edits.
+    token: Token,
+    edited_bytes: usize,
 }
 
 impl Frame {
@@ -130,13 +140,21 @@ impl Frame {
     }
 }
 
+/// The changed pages of a command.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Sealed {
+    pub(crate) count: usize,
+    /// The total length of their keys and values.
+    pub(crate) payload_bytes: usize,
+    pub(crate) has_lent: bool,
+}
+
 /// A root as it was opened, which is the base of its edits.
 #[derive(Default)]
 struct StoredRoot {
     bytes: Vec<u8>,
-    /// The location of all parts, and the offset of the header of each one that is present.
-    parts: Range<usize>,
-    offsets: [Option<usize>; PART_COUNT],
+    /// The offset of each part, and of the end of the last. An absent part is empty.
+    bounds: [usize; PART_COUNT + 1],
 }
 
 /// The nodes of a collection by frame index. The frame of a part has its top node.
@@ -144,6 +162,8 @@ struct StoredRoot {
 pub(crate) struct Pager {
     frames: Vec<Frame>,
     used_count: usize,
+    /// Has the bit `n % 64` set if page `n` may have a frame.
+    number_bits: u64,
     /// The frames from [`FIRST_INDEXED`] on.
     by_number: FxHashMap<u32, usize>,
     /// Empty unless the nodes track their edits.
@@ -185,7 +205,9 @@ impl Index<usize> for Pager {
 impl IndexMut<usize> for Pager {
     #[inline]
     fn index_mut(&mut self, frame: usize) -> &mut Node {
-        &mut self.frames[frame].node
+        let node = &mut self.frames[frame].node;
+        node.own();
+        node
     }
 }
 
@@ -198,8 +220,11 @@ impl Pager {
 
     /// Like [`Pager::open`], and tracks how the root and the pages change.
     pub(crate) fn open_for_edits(&mut self, root: &[u8]) -> Result<()> {
-        root.clone_into(&mut self.stored_root.bytes);
-        self.stored_root.offsets = [None; PART_COUNT];
+        self.stored_root.bytes.clear();
+        // Only a damaged root is longer.
+        if root.len() <= edits::OFFSET_MAX / 2 {
+            self.stored_root.bytes.extend_from_slice(root);
+        }
         self.start(Some(root))
     }
 
@@ -245,6 +270,7 @@ impl Pager {
             }
         }
         self.used_count = FIRST_PAGE;
+        self.number_bits = 0;
     }
 
     fn decode_root(&mut self, mut root: &[u8]) -> Option<()> {
@@ -267,22 +293,22 @@ impl Pager {
         if present & DETACHED != 0 {
             self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
         }
-        let start = end - root.len();
-        for part in (0..PART_COUNT).filter(|part| present >> part & 1 == 1) {
-            let offset = self.tracks_edits().then(|| end - root.len());
-            self.stored_root.offsets[part] = offset;
-            self.sizes[part] = u32::from_le_bytes(take(root)?);
-            let len = u16::from_le_bytes(take(root)?);
-            self[part]
-                .load(root.split_off(..usize::from(len))?, offset.map(|it| it + PART_HEADER_BYTES));
-            self[part].is_valid(self.sizes[part]).then_some(())?;
+        let tracks_edits = self.tracks_edits();
+        for (part, frame) in self.frames[..PART_COUNT].iter_mut().enumerate() {
+            self.stored_root.bounds[part] = end - root.len();
+            if present >> part & 1 == 1 {
+                self.sizes[part] = u32::from_le_bytes(take(root)?);
+                let len = u16::from_le_bytes(take(root)?);
+                frame.node.load(root.split_off(..usize::from(len))?, tracks_edits);
+                frame.node.slots().is_valid(self.sizes[part]).then_some(())?;
+            }
         }
-        self.stored_root.parts = start..end - root.len();
-        root.iter().all(|byte| *byte == 0).then_some(())
+        self.stored_root.bounds[PART_COUNT] = end - root.len();
+        (root.iter().fold(0, |bits, byte| bits | byte) == 0).then_some(())
     }
 
-    /// Encodes the root after [`Pager::seal`]. Returns the offset of its first part.
-    pub(crate) fn encode_root(&self, kind: Kind, out: &mut Vec<u8>) -> usize {
+    /// Encodes the root after [`Pager::seal`]. Returns the location of its parts.
+    pub(crate) fn encode_root(&self, kind: Kind, out: &mut Vec<u8>) -> Range<usize> {
         out.clear();
         out.push(kind as u8);
         if self.paging.bytes > 0 {
@@ -302,38 +328,52 @@ impl Pager {
         let parts_at = out.len();
         for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
             out[present_at] |= 1 << part;
-            out.extend_from_slice(&self.sizes[part].to_le_bytes());
-            out.extend_from_slice(&short(self[part].len()));
-            out.extend_from_slice(self[part].bytes());
+            let bytes = self[part].bytes();
+            let ([a, b, c, d], [e, f]) = (self.sizes[part].to_le_bytes(), short(bytes.len()));
+            out.extend_from_slice(&[a, b, c, d, e, f]);
+            out.extend_from_slice(bytes);
         }
+        let parts = parts_at..out.len();
         // A removal may refill an end, and must not need more memory for its headers.
         for _ in (HEAD..=TAIL).filter(|end| self.paging.bytes > 0 && self.sizes[*end] == 0) {
             out.extend_from_slice(&[0; 9]);
         }
-        parts_at
+        parts
     }
 
-    /// Returns how `root` differs from the stored one, if that is tracked. Its parts, from `parts_at` on,
-    /// must be as [`Pager::encode_root`] has written them.
+    /// Returns how `root` differs from the stored one, if that is tracked. Its `parts` must be as
+    /// [`Pager::encode_root`] has written them.
     pub(crate) fn root_edits<'e>(
         &self,
-        (root, parts_at): (&[u8], usize),
+        (root, parts): (&[u8], Range<usize>),
         edits: &'e mut Edits,
     ) -> Option<&'e Edits> {
-        self.tracks_edits().then_some(())?;
-        let (StoredRoot { bytes: stored, parts, offsets }, mut at) = (&self.stored_root, parts_at);
-        edits.clear();
-        edits.push_common((&stored[..parts.start], 0), (&root[..at], 0));
-        for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
-            if let Some(from) = offsets[part]
-                && stored[from..][..PART_HEADER_BYTES] == root[at..][..PART_HEADER_BYTES]
-            {
-                edits.push(Run::new(from..from + PART_HEADER_BYTES, at));
+        (self.tracks_edits() && root.len() <= edits::OFFSET_MAX / 2).then_some(())?;
+        let (StoredRoot { bytes: stored, bounds }, mut end) = (&self.stored_root, parts.end);
+        edits.start();
+        // From the end to the start, so that the stored offsets stay valid.
+        edits.replace_changed(bounds[PART_COUNT], &stored[bounds[PART_COUNT]..], &root[end..]);
+        for (part, Frame { node, .. }) in self.frames[..PART_COUNT].iter().enumerate().rev() {
+            let old = bounds[part]..bounds[part + 1];
+            if self.sizes[part] == 0 {
+                if !old.is_empty() {
+                    edits.replace(old, &[]);
+                }
+                continue;
             }
-            edits.push_part(self[part].edits(), at + PART_HEADER_BYTES);
-            at += PART_HEADER_BYTES + self[part].len();
+            let new = &root[end - node.len() - PART_HEADER_BYTES..end];
+            end -= new.len();
+            if !node.edits().has_base() {
+                edits.replace_changed(old.start, &stored[old], new);
+                continue;
+            }
+            edits.push_part(old.start + PART_HEADER_BYTES, node.edits());
+            let header = old.start..old.start + PART_HEADER_BYTES;
+            if stored[header.clone()] != new[..PART_HEADER_BYTES] {
+                edits.replace(header, &new[..PART_HEADER_BYTES]);
+            }
         }
-        edits.push_common((&stored[parts.end..], parts.end), (&root[at..], at));
+        edits.replace_changed(0, &stored[..bounds[0]], &root[..end]);
         Some(edits)
     }
 
@@ -346,39 +386,74 @@ impl Pager {
         self.paging.trunk.size > 0
     }
 
-    /// Converts the changed pages into their stored form. Returns true if any must be written.
+    /// Converts the changed pages into their stored form. Returns `None` unless any must be written.
     #[inline]
-    pub(crate) fn seal(&mut self) -> bool {
-        let mut has_changes = false;
-        let frames = self.frames[FIRST_PAGE..self.used_count].iter_mut();
-        for frame in paced(frames.filter(|frame| frame.state != State::Clean)) {
-            let bytes = if frame.state == State::Changed { frame.node.len() } else { 0 };
-            let total = self.paging.bytes.saturating_add(bytes as u64);
-            self.paging.bytes = total.saturating_sub(frame.stored_bytes as u64);
+    pub(crate) fn seal(&mut self) -> Option<Sealed> {
+        let mut sealed = Sealed::default();
+        let (mut added_bytes, mut removed_bytes) = (0, 0);
+        for frame in &mut self.frames[FIRST_PAGE..self.used_count] {
+            let len = match (frame.state, frame.node.is_lent()) {
+                (State::Clean, _) => continue,
+                (_, true) => {
+                    sealed.has_lent = true;
+                    frame.edited_bytes
+                }
+                (_, false) => {
+                    checkpoint();
+                    frame.node.len()
+                }
+            };
+            added_bytes += if frame.state == State::Changed { len } else { 0 };
+            removed_bytes += frame.stored_bytes;
             frame.node.seal(self.stamp);
-            has_changes = true;
+            sealed.count += 1;
+            sealed.payload_bytes += size_of::<PageKey>() + len + STAMP_BYTES;
         }
-        has_changes && (self.paging.bytes > 0 || self.stored_page_count > 0)
+        let total = self.paging.bytes.saturating_add(added_bytes as u64);
+        self.paging.bytes = total.saturating_sub(removed_bytes as u64);
+        (sealed.count > 0 && (self.paging.bytes > 0 || self.stored_page_count > 0))
+            .then_some(sealed)
     }
 
-    /// Returns the writes of the sealed pages.
-    #[inline]
-    pub(crate) fn changes(&self) -> impl Iterator<Item = PageWrite<'_>> {
+    /// Copies the sealed pages that are lent, so that all changes have their values.
+    pub(crate) fn own_sealed(&mut self) {
+        let frames = self.frames[FIRST_PAGE..self.used_count].iter_mut();
+        paced(frames.filter(|it| it.state != State::Clean)).for_each(|it| it.node.own_sealed());
+    }
+
+    /// Adds the sealed pages to `writes`, or their edits to `lent` if they are lent. No page can be read
+    /// afterwards.
+    #[inline(always)]
+    pub(crate) fn take_changes<'p>(
+        &'p mut self,
+        writes: &mut SmallVec<[PageWrite<'p>; 8]>,
+        lent: &mut SmallVec<[LentEdit<'p>; 12]>,
+    ) {
         let is_stored = self.stored_page_count > 0;
         let first_key = if is_stored { self.first_key } else { self.paging.id.page_key(0) };
-        self.frames[FIRST_PAGE..self.used_count].iter().filter_map(move |frame| {
+        for frame in &mut self.frames[FIRST_PAGE..self.used_count] {
+            let was_lent = frame.node.give_back();
+            let edits = frame.node.edits();
             let value = match frame.state {
+                State::Changed if was_lent => {
+                    let len = frame.edited_bytes + STAMP_BYTES;
+                    lent.push(LentEdit { token: frame.token, edits, len });
+                    continue;
+                }
                 State::Changed | State::Trunk => Some(frame.node.bytes()),
                 State::Freed if frame.number < self.stored_page_count => None,
-                State::Freed | State::Clean => return None,
+                State::Freed | State::Clean => continue,
             };
-            let edits = Some(frame.node.edits()).filter(|it| !it.is_empty());
-            Some(PageWrite { key: Id::sibling_key(first_key, frame.number), value, edits })
-        })
+            let edits = Some(edits).filter(|it| it.has_base());
+            writes.push(PageWrite { key: Id::sibling_key(first_key, frame.number), value, edits });
+        }
     }
 
     #[inline]
     fn find_frame(&self, number: u32) -> Option<usize> {
+        if self.number_bits >> (number % u64::BITS) & 1 == 0 {
+            return None;
+        }
         let unindexed = &self.frames[FIRST_PAGE..self.used_count.min(FIRST_INDEXED)];
         match unindexed.iter().position(|it| it.number == number) {
             Some(position) => Some(FIRST_PAGE + position),
@@ -388,21 +463,29 @@ impl Pager {
     }
 
     /// Returns an empty frame for a page that has none.
-    #[inline]
+    #[inline(always)]
     fn add_frame(&mut self, number: u32, stored_bytes: usize) -> usize {
         let index = self.used_count;
+        if index >= self.frames.len().min(FIRST_INDEXED) {
+            self.prepare_frame(number, index);
+        }
+        let frame = &mut self.frames[index];
+        frame.number = number;
+        frame.state = State::Clean;
+        frame.stored_bytes = stored_bytes;
+        self.number_bits |= 1 << (number % u64::BITS);
+        self.used_count += 1;
+        index
+    }
+
+    #[inline(never)]
+    fn prepare_frame(&mut self, number: u32, index: usize) {
         if index == self.frames.len() {
             self.frames.push(Frame::default());
         }
         if index >= FIRST_INDEXED {
             self.by_number.insert(number, index);
         }
-        let frame = &mut self.frames[index];
-        frame.number = number;
-        frame.state = State::Clean;
-        frame.stored_bytes = stored_bytes;
-        self.used_count += 1;
-        index
     }
 
     /// Returns the frame of a page, which is empty if the page had none.
@@ -411,33 +494,58 @@ impl Pager {
     }
 
     /// Returns the frame of a page, which is read if necessary.
+    #[inline(always)]
     pub(super) fn load(&mut self, source: &mut dyn PageSource, link: Link) -> Result<usize> {
-        if let Some(frame) = self.find_frame(link.number) {
-            return intact((self.frames[frame].state != State::Freed).then_some(frame));
+        if let Some(index) = self.find_frame(link.number) {
+            let frame = &mut self.frames[index];
+            if frame.state != State::Clean {
+                frame.node.own();
+            }
+            return intact((frame.state != State::Freed).then_some(index));
         }
         intact((link.number < self.stored_page_count).then_some(()))?;
         let key = Id::sibling_key(self.first_key, link.number);
-        if let Some(frame) = self.add_page(link, source.read_page(&key)?) {
+        if let Some((token, page)) = source.lend_page(&key)
+            && let Some((bytes, stamp)) = page.split_last_chunk()
+            && *stamp == link.stamp.to_le_bytes()
+        {
+            let index = self.add_frame(link.number, bytes.len());
+            self.loaded_bytes += bytes.len();
+            let frame = &mut self.frames[index];
+            frame.token = token;
+            frame.edited_bytes = bytes.len();
+            frame.node.load_lent(page);
+            return Ok(index);
+        }
+        self.load_copy(source, &key, link)
+    }
+
+    fn load_copy(
+        &mut self,
+        source: &mut dyn PageSource,
+        key: &PageKey,
+        link: Link,
+    ) -> Result<usize> {
+        if let Some(frame) = self.add_copy(link, source.read_page(key)?) {
             return Ok(frame);
         }
-        source.on_bad_page(&key)?;
-        intact(self.add_page(link, source.read_page(&key)?))
+        source.on_bad_page(key)?;
+        intact(self.add_copy(link, source.read_page(key)?))
     }
 
     /// Copies a page into a new frame, unless it is missing or has the wrong stamp.
     #[inline(always)]
-    fn add_page(&mut self, link: Link, page: Option<&[u8]>) -> Option<usize> {
+    fn add_copy(&mut self, link: Link, page: Option<&[u8]>) -> Option<usize> {
         let (bytes, stamp) = page?.split_last_chunk()?;
-        let (frame, offset) =
-            (self.add_frame(link.number, bytes.len()), self.tracks_edits().then_some(0));
+        let (index, tracks_edits) = (self.add_frame(link.number, bytes.len()), self.tracks_edits());
         // Checking the stamp first would wait for one cache miss before starting the others.
-        self[frame].load(bytes, offset);
+        self.frames[index].node.load(bytes, tracks_edits);
         if *stamp != link.stamp.to_le_bytes() {
-            self.release_from(frame);
+            self.release_from(index);
             return None;
         }
         self.loaded_bytes += bytes.len();
-        Some(frame)
+        Some(index)
     }
 
     /// Returns the frame that the next page will get.
@@ -477,8 +585,71 @@ impl Pager {
     /// Marks a page as changed, and returns its new link.
     pub(super) fn relink(&mut self, frame: usize, size: u64) -> Result<Link> {
         let frame = &mut self.frames[frame];
+        frame.node.own();
         (frame.state, self.is_changed) = (State::Changed, true);
         Ok(Link { number: frame.number, stamp: self.stamp, size: intact(size.try_into().ok())? })
+    }
+
+    /// Replaces cells of a leaf with those of [`NEW`], if that leaves its size within `bytes`. Returns the
+    /// number of new cells in that case. A lent page stays lent.
+    #[inline(always)]
+    pub(super) fn splice_leaf(
+        &mut self,
+        frame: usize,
+        range: Range<usize>,
+        bytes: Range<usize>,
+    ) -> Result<Option<usize>> {
+        let [frame, new] = intact(self.frames.get_disjoint_mut([frame, NEW]).ok())?;
+        let new = new.node.all();
+        let len = intact(frame.node.slots().len_after(range.clone(), new))?;
+        if !bytes.contains(&len) {
+            return Ok(None);
+        }
+        frame.edited_bytes = len;
+        frame.node.splice(range, new).map(|()| Some(new.ends.len()))
+    }
+
+    /// Replaces the last bytes of the cell at which the last search has ended, and relinks the pages above
+    /// it. Lent pages stay lent.
+    #[inline]
+    pub(super) fn overwrite_cell(
+        &mut self,
+        (frame, index): (usize, usize),
+        bytes: &[u8],
+    ) -> Result<()> {
+        self.frames[frame].node.overwrite_end(index, bytes)?;
+        self.relink_path(0)
+    }
+
+    /// Replaces bytes of the overflow page of the cell at which the last search has ended, and relinks all
+    /// pages above it. Lent pages stay lent.
+    pub(super) fn overwrite(&mut self, frame: usize, at: usize, bytes: &[u8]) -> Result<()> {
+        self.frames[frame].node.overwrite(at, bytes)?;
+        self.path.push((frame, 0));
+        self.relink_path(0)
+    }
+
+    /// Marks the pages of the last search as changed, after the last one has gained `growth` entries. Lent
+    /// pages stay lent.
+    #[inline(always)]
+    pub(super) fn relink_path(&mut self, growth: i64) -> Result<()> {
+        self.is_changed = true;
+        let Some((&(last, _), parents)) = self.path.split_last() else { return Ok(()) };
+        // The state of a top node is not used.
+        self.frames[last].state = State::Changed;
+        for &(parent, index) in parents {
+            let frame = &mut self.frames[parent];
+            frame.state = State::Changed;
+            frame.node.relink(index, self.stamp, growth)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a node, which may be lent, and [`NEW`].
+    #[inline]
+    pub(super) fn with_new(&mut self, frame: usize) -> Result<(&Node, &mut Node)> {
+        let [frame, new] = intact(self.frames.get_disjoint_mut([frame, NEW]).ok())?;
+        Ok((&frame.node, &mut new.node))
     }
 
     /// Returns the frame of a new, empty page.
@@ -499,7 +670,7 @@ impl Pager {
             self.paging.page_count = intact(self.paging.page_count.checked_add(1))?;
             self.frame_for(self.paging.page_count - 1, 0)
         };
-        self[frame].clear();
+        self.frames[frame].node.clear();
         Ok(frame)
     }
 
@@ -551,6 +722,8 @@ impl Pager {
     #[inline]
     pub(super) fn pair(&mut self, frames: [usize; 2]) -> Result<[&mut Node; 2]> {
         let [a, b] = intact(self.frames.get_disjoint_mut(frames).ok())?;
+        a.node.own();
+        b.node.own();
         Ok([&mut a.node, &mut b.node])
     }
 }

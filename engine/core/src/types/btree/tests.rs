@@ -1,10 +1,13 @@
 //! Compares trees with a sorted vector, and damages their records.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use fastrand::Rng;
-use gridkv_cluster::model::delta;
+use gridkv_cluster::Token;
 use gridkv_cluster::model::edits::Edits;
+use gridkv_storage::backend::LentEdit;
+use smallvec::SmallVec;
 
 use super::*;
 use crate::error::Wait;
@@ -26,6 +29,7 @@ struct Store {
     page_write_count: usize,
     page_count: u32,
     inline_page_count: Option<u64>,
+    lent_edit_count: usize,
 }
 
 impl PageSource for Store {
@@ -36,6 +40,13 @@ impl PageSource for Store {
         }
         self.wait_count += usize::from(self.cold.remove(key));
         Ok(self.pages.get(key).map(Vec::as_slice))
+    }
+
+    /// Lends three of four pages, and other ones for each command. The token of a page is its number.
+    fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
+        let number = u32::from_le_bytes(*key.last_chunk().unwrap());
+        let is_lent = !(number ^ self.stamp).is_multiple_of(4) && !self.cold.contains(key);
+        Some((Token(number.into()), Rc::new(self.pages.get(key).filter(|_| is_lent)?.clone())))
     }
 
     fn defer_reads(&mut self) -> bool {
@@ -60,10 +71,8 @@ impl PageSource for Store {
 /// Checks that edits turn a stored record into `value`.
 fn assert_edits(edits: Option<&Edits>, stored: Option<&Vec<u8>>, value: &[u8]) {
     let Some(edits) = edits else { return };
-    let (mut record, mut body) =
-        (stored.expect("only a stored record is edited").clone(), Vec::new());
-    assert!(edits.encode(record.len(), value, 1 << 30, &mut body));
-    assert!(delta::apply_body(&body, &mut record, 1 << 30).is_some() && record == value);
+    let mut record = stored.expect("only a stored record is edited").clone();
+    assert!(edits.apply(&mut record).is_some() && record == value);
 }
 
 impl Store {
@@ -99,14 +108,26 @@ impl Store {
         if pager.stored_page_count == 0 {
             self.pages.clear();
         }
-        self.page_write_count += usize::from(pager.seal());
+        self.page_write_count += usize::from(pager.seal().is_some());
         let (mut root, mut edits) = (Vec::new(), Edits::default());
-        let parts_at = pager.encode_root(kind, &mut root);
-        assert_edits(pager.root_edits((&root, parts_at), &mut edits), self.root.as_ref(), &root);
+        let parts = pager.encode_root(kind, &mut root);
+        assert_edits(pager.root_edits((&root, parts), &mut edits), self.root.as_ref(), &root);
         self.root = Some(root);
         self.written_bytes = self.root.as_ref().unwrap().len();
         self.page_count = pager.paging.page_count;
-        for PageWrite { key, value, edits } in pager.changes() {
+        // As in a transaction.
+        if self.stamp.is_multiple_of(5) {
+            pager.own_sealed();
+        }
+        let (id, mut writes, mut lent) = (pager.paging.id, SmallVec::new(), SmallVec::new());
+        pager.take_changes(&mut writes, &mut lent);
+        for LentEdit { token, edits, len } in lent {
+            let page = self.pages.get_mut(&id.page_key(token.0.try_into().unwrap())).unwrap();
+            assert!(edits.apply(page).is_some() && page.len() == len);
+            self.written_bytes += len;
+            self.lent_edit_count += 1;
+        }
+        for PageWrite { key, value, edits } in writes {
             assert_edits(edits, self.pages.get(&key), value.unwrap_or_default());
             self.written_bytes += value.map_or(0, <[u8]>::len);
             self.pages.remove(&key);
@@ -127,6 +148,7 @@ impl Store {
         for _ in 0..300 {
             store.run(kind, |it| add(it, &mut model, rng, 8)).unwrap();
         }
+        assert!(store.lent_edit_count > 0);
         (store, model)
     }
 }

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::Collection;
-use super::node::{Cell, Cells, Field, PREFIX_BYTES, intact, key_prefix};
+use super::node::{Cell, Cells, Field, Found, PREFIX_BYTES, intact, key_prefix};
 use super::pager::{HEAD, NEW, READ_AHEAD_PAGE_BYTES_MAX};
 use crate::error::{Error, Result, Wait};
 use crate::root::Link;
@@ -33,8 +33,8 @@ impl Collection<'_> {
     pub(super) fn load_child(&mut self, parent: usize, index: usize) -> Result<usize> {
         let link = self.pager[parent].child(index)?;
         let frame = self.pager.load(self.source, link)?;
-        let node = &self.pager[frame];
-        let is_valid = node.level() + 1 == self.pager[parent].level() && node.is_valid(link.size);
+        let slots = self.pager[frame].slots();
+        let is_valid = slots.level + 1 == self.pager[parent].level() && slots.is_valid(link.size);
         intact(is_valid.then_some(frame))
     }
 
@@ -51,7 +51,7 @@ impl Collection<'_> {
     }
 
     /// Returns the key or the value of a cell.
-    #[inline]
+    #[inline(always)]
     pub(super) fn field(
         &mut self,
         (frame, index): (usize, usize),
@@ -88,23 +88,50 @@ impl Collection<'_> {
     /// Finds the cell of `key`, or else the position for it. Returns true if it exists.
     pub(super) fn descend_to_key(&mut self, part: usize, key: &[u8]) -> Result<bool> {
         self.pager.start_search(self.source)?;
-        let mut frame = part;
+        let (mut frame, prefix) = (part, key_prefix(key));
+        let mut slots = self.pager[frame].slots();
         loop {
-            let (index, is_found) = self.search(frame, key)?;
-            self.pager.path.push((frame, index));
-            if self.pager[frame].level() == 0 {
+            let (index, is_found) = match slots.find(key, prefix) {
+                Found::At(index) => (index, true),
+                Found::Before(index) => (index, false),
+                Found::Among(range) => {
+                    let found = self.search_among(frame, key, range)?;
+                    slots = self.pager[frame].slots();
+                    found
+                }
+            };
+            if slots.level == 0 {
+                self.pager.path.push((frame, index));
                 return Ok(is_found);
             }
-            frame = self.load_child(frame, index)?;
+            let index = index - usize::from(!is_found);
+            let (link, level) = (intact(slots.child(index))?, slots.level - 1);
+            self.pager.path.push((frame, index));
+            frame = self.pager.load(self.source, link)?;
+            slots = self.pager[frame].slots();
+            intact((slots.level == level && slots.is_valid(link.size)).then_some(()))?;
         }
     }
 
     /// Returns the child for `key` in an inner node, or its position in a leaf and whether it is there.
-    #[inline(always)]
     pub(super) fn search(&mut self, frame: usize, key: &[u8]) -> Result<(usize, bool)> {
-        let is_inner = self.pager[frame].level() > 0;
-        let Range { start: mut low, end: mut high } =
-            self.pager[frame].narrow(usize::from(is_inner), key_prefix(key));
+        let (index, is_found) = match self.pager[frame].slots().find(key, key_prefix(key)) {
+            Found::At(index) => (index, true),
+            Found::Before(index) => (index, false),
+            Found::Among(range) => self.search_among(frame, key, range)?,
+        };
+        Ok((index - usize::from(!is_found && self.pager[frame].level() > 0), is_found))
+    }
+
+    /// Returns the position of `key` among some cells, and whether it is there.
+    #[inline(never)]
+    fn search_among(
+        &mut self,
+        frame: usize,
+        key: &[u8],
+        cells: Range<usize>,
+    ) -> Result<(usize, bool)> {
+        let Range { start: mut low, end: mut high } = cells;
         while low < high {
             let middle = low.midpoint(high);
             match self.compare(frame, middle, key)? {
@@ -113,7 +140,7 @@ impl Collection<'_> {
                 Ordering::Equal => return Ok((middle, true)),
             }
         }
-        Ok((low - usize::from(is_inner), false))
+        Ok((low, false))
     }
 
     /// Finds the cell with this rank in a part, or the position after the last cell.
@@ -139,11 +166,14 @@ impl Collection<'_> {
     }
 
     /// Moves a key or value to an overflow page if it is longer than `inline_bytes`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn store<'b>(&mut self, bytes: &'b [u8], inline_bytes: usize) -> Result<Field<'b>> {
-        if bytes.len() <= inline_bytes {
-            return Ok(Field { bytes, overflow: None });
-        }
+        let overflow =
+            if bytes.len() > inline_bytes { Some(self.store_overflow(bytes)?) } else { None };
+        Ok(Field { bytes, overflow })
+    }
+
+    fn store_overflow(&mut self, bytes: &[u8]) -> Result<Link> {
         // Types add a score or a hash to the elements of clients.
         if bytes.len() - PREFIX_BYTES > self.value_bytes_max {
             let max_bytes = self.value_bytes_max;
@@ -154,16 +184,16 @@ impl Collection<'_> {
         let page = self.pager[frame].rewrite();
         page.reserve(bytes.len() + size_of::<u32>());
         page.extend_from_slice(bytes);
-        Ok(Field { bytes, overflow: Some(self.pager.relink(frame, bytes.len() as u64)?) })
+        self.pager.relink(frame, bytes.len() as u64)
     }
 
     /// Frees the overflow pages of cells.
-    #[inline]
+    #[inline(always)]
     pub(super) fn free_cells(&mut self, frame: usize, range: Range<usize>) -> Result<()> {
         for index in range {
             let Cell { key, value } = self.pager[frame].cell(index)?;
-            for link in [key.overflow, value.overflow] {
-                self.pager.free_overflow(link);
+            if let links @ ([Some(_), _] | [_, Some(_)]) = [key.overflow, value.overflow] {
+                links.into_iter().for_each(|link| self.pager.free_overflow(link));
             }
         }
         Ok(())
@@ -186,7 +216,28 @@ impl Collection<'_> {
     /// Replaces `count` cells at the position of the last search with those of [`NEW`].
     #[inline(always)]
     pub(super) fn edit(&mut self, count: usize) -> Result<()> {
-        self.edit_cells(count, count as u64)
+        if self.edit_leaf(count)? { Ok(()) } else { self.edit_cells(count, count as u64) }
+    }
+
+    /// Like [`Collection::edit`], without copying a page. Returns false, and does nothing, if the shape of
+    /// the tree may have to change.
+    fn edit_leaf(&mut self, count: usize) -> Result<bool> {
+        let [(part, _), .., (leaf, index)] = self.pager.path[..] else { return Ok(false) };
+        let len_min = if self.pager[NEW].len() > 0 {
+            0
+        } else if self.pager[part].count() > 1 {
+            NODE_BYTES / 4
+        } else {
+            return Ok(false);
+        };
+        let Some(added) =
+            self.pager.splice_leaf(leaf, index..index + count, len_min..NODE_BYTES + 1)?
+        else {
+            return Ok(false);
+        };
+        let (growth, size) = (added as i64 - count as i64, &mut self.pager.sizes[part]);
+        *size = intact(u32::try_from(i64::from(*size) + growth).ok())?;
+        self.pager.relink_path(growth).map(|()| true)
     }
 
     /// Like [`Collection::edit`], for cells that stand for `entry_count` entries. If the path ends at

@@ -1,7 +1,7 @@
 //! Batches whose deltas share one record.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::model::edits::{Edits, Run};
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{DatabaseZero, Token};
 
 use super::*;
@@ -18,8 +18,8 @@ fn keys() -> [Vec<u8>; 3] {
 /// `100 * (number + 1)` on.
 fn edit(fx: &mut Fixture, count: usize, number: u16) {
     let (keys, value, mut edits) = (keys(), page(number), Edits::default());
-    edits.push(Run::new(0..value.len(), 0));
-    edits.overwrite(1_000..1_002);
+    edits.start();
+    edits.replace(1_000..1_002, &value[1_000..1_002]);
     let versions = (100 * (u64::from(number) + 1)..).map(contract::version);
     let mutations = keys.iter().zip(versions).take(count);
     let mutations: Vec<_> = mutations
@@ -28,7 +28,7 @@ fn edit(fx: &mut Fixture, count: usize, number: u16) {
     while fx.store.admit(&mutations, fx.now).is_err() {
         fx.tick();
     }
-    fx.store.apply_edited(&mutations, &vec![Some(&edits); count], fx.now);
+    fx.store.apply_edited(&mutations, &vec![Some(&edits); count], Default::default(), fx.now);
     fx.commit();
 }
 
