@@ -219,8 +219,9 @@ pub(super) fn apply(mut operations: &[u8], value: &mut Vec<u8>) -> Option<()> {
     while let Some((&kind, rest)) = operations.split_first() {
         let origin = if operations.len() > part_end { part_origin } else { 0 };
         operations = match (kind, rest) {
-            (TAIL, &[a, b, c, d, ref rest @ ..]) => {
-                *value.last_chunk_mut()? = [a, b, c, d];
+            (TAIL, _) => {
+                let (tail, rest) = rest.split_first_chunk::<4>()?;
+                *value.last_chunk_mut()? = *tail;
                 rest
             }
             (WORD, [low, high, rest @ ..]) => {
@@ -323,14 +324,8 @@ pub fn splice(
 #[inline(always)]
 fn add_to_all(offsets: &mut [[u8; 2]], addend: usize) {
     let addend = u16::from_le_bytes(short(addend));
-    let add = |it: [u8; 2]| u16::from_le_bytes(it).wrapping_add(addend).to_le_bytes();
-    // Blocks of one vector leave less to the scalar loop than those that the compiler would choose.
-    let (blocks, rest) = offsets.as_chunks_mut::<8>();
-    for block in blocks {
-        *block = block.map(add);
-    }
-    for offset in rest {
-        *offset = add(*offset);
+    for offset in offsets {
+        *offset = u16::from_le_bytes(*offset).wrapping_add(addend).to_le_bytes();
     }
 }
 

@@ -173,10 +173,8 @@ impl<D: Disk> FileStorage<D> {
         if !is_worthwhile || body.len() > body_bytes_max {
             return false;
         }
-        let (key_id, old) = match self.dirty.get(token, key) {
-            Some(dirty) => (dirty.key_id, Some(dirty.meta)),
-            None => self.locate(token, key),
-        };
+        let dirty = self.dirty.get(token, key).map(|it| (it.key_id, Some(it.meta)));
+        let (key_id, old) = dirty.unwrap_or_else(|| self.locate(token, key));
         let Some(old) = old.filter(|it| it.is_live(self.now)) else { return false };
         if is_expired(mutation.expires_at, self.now)
             || !self.allows_delta(token, key_id, &old, value.len())
@@ -185,7 +183,9 @@ impl<D: Disk> FileStorage<D> {
         }
         assert!(mutation.version > old.version, "an admitted write is the newest");
         self.evictor.record_access(token, self.now);
-        self.make_dirty(token, key_id, &old, mutation);
+        if dirty.is_none() {
+            self.make_dirty(token, key_id, &old, mutation);
+        }
         self.finish_change(token, body.len(), |dirty| dirty.set(mutation));
         let mut builder = std::mem::take(&mut self.delta);
         self.append_delta((token, key_id.fingerprint), mutation, builder.finish(old.version, body));

@@ -202,7 +202,7 @@ impl<D: Disk> FileStorage<D> {
                 (log.next_place(), delta_record_bytes(&dirty.key, body_bytes) as u64);
             dirty.on_logged(place, bytes, *now);
             log.file_mut(place.0).live_bytes += bytes;
-            index.put(dirty.key_id, &dirty.meta);
+            index.renew(dirty.key_id, &dirty.meta);
             // Other threads read only the cache, where nothing changes in place.
             if cache.is_shared() && !dirty.meta.is_hidden {
                 cache.before_write(token, &dirty.key, dirty.position);

@@ -248,6 +248,20 @@ impl Entry {
         self.0[16..24].copy_from_slice(&(other_bits | location_bits(location)).to_le_bytes());
     }
 
+    /// Changes only the timestamp of the version. Returns false if `version` differs in more, or if the
+    /// entry has or would need an extra.
+    #[inline]
+    pub(super) fn set_version(&mut self, Version { timestamp, node }: Version) -> bool {
+        let fits = !self.has_extra()
+            && self.word(2) >> NODE_SHIFT & NODE_MASK == u64::from(node.0)
+            && timestamp.0 >> (63 - TIMESTAMP_SHIFT) == 0;
+        if fits {
+            let word = self.word(1) & (HIDDEN | MIDDLE_MASK) | timestamp.0 << TIMESTAMP_SHIFT;
+            self.0[8..16].copy_from_slice(&word.to_le_bytes());
+        }
+        fits
+    }
+
     #[inline]
     pub(super) fn unpack(&self, extra: Option<&Extra>) -> RecordMeta {
         let location = self.location();

@@ -248,6 +248,20 @@ impl Index {
         previous
     }
 
+    /// Like [`Index::put`], for a key whose metadata changes only in its version and its expiry.
+    pub(crate) fn renew(&mut self, key_id: KeyId, meta: &RecordMeta) {
+        let partition = self.partitions.get_mut(self.trie.leaf(key_id.position));
+        if meta.expires_at.is_none()
+            && let Ok(at) = partition.search(SortKey::new(key_id))
+            && partition.set_version(at, meta.version)
+        {
+            self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
+            debug_assert_eq!(self.find(key_id).as_ref(), Some(meta));
+        } else {
+            self.put(key_id, meta);
+        }
+    }
+
     /// Inserts each batched record that is the newest of its key. If two records have the same
     /// version, the one added later wins.
     pub(crate) fn merge(

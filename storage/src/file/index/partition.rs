@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use gridkv_cluster::{Timestamp, WallTime};
+use gridkv_cluster::{Timestamp, Version, WallTime};
 
 use super::DEPTH_MAX;
 use super::bulk_load::MergeEvent;
@@ -228,6 +228,13 @@ impl Partition {
 
     pub(super) fn set_location(&mut self, at: usize, location: Location) {
         self.entries[at].set_location(location);
+    }
+
+    /// See [`Entry::set_version`].
+    #[inline]
+    pub(super) fn set_version(&mut self, at: usize, version: Version) -> bool {
+        self.timestamp_max = self.timestamp_max.max(version.timestamp);
+        self.entries[at].set_version(version)
     }
 
     pub(super) fn overwrite(&mut self, at: usize, meta: &RecordMeta) {

@@ -17,6 +17,9 @@ use crate::shard::{Key, Shard};
 /// The work of reading a page and using its entries, in the units of the work budget.
 pub(crate) const PAGE_WORK: usize = 8 << 10;
 
+/// The approximate time of finding a lent page, in nanoseconds. A command rarely uses all of its bytes.
+const LENT_PAGE_WORK: usize = 128;
+
 /// The new value of a hidden record, or its deletion.
 #[derive(Clone, Copy)]
 pub(crate) struct PageWrite<'a> {
@@ -67,7 +70,7 @@ impl View {
             return None;
         }
         let page = Rc::clone(shard.replica.store().lend(key.token, key.bytes)?);
-        self.budget.add(page.len());
+        self.budget.add(LENT_PAGE_WORK + page.len() / 4);
         self.slice.work_left -= PAGE_WORK;
         Some((key.token, page))
     }

@@ -273,15 +273,23 @@ fn decode_prefix(cells: &[u8], start: usize) -> u64 {
 // Within a larger function, the loop would run out of registers.
 #[inline(never)]
 fn count_below(cells: &[u8], starts: &[[u8; 2]], prefix: u64) -> Option<usize> {
-    let mut rest = starts;
-    while let (before, [middle, after @ ..]) = rest.split_at(rest.len() / 2) {
-        let is_below = short_prefix(cells, offset(*middle))? < prefix;
-        rest = std::hint::select_unpredictable(is_below, after, before);
+    let start_max = cells.len().checked_sub(9)?;
+    if starts.last().is_some_and(|start| offset(*start) > start_max) {
+        return None;
     }
-    Some((rest.as_ptr().addr() - starts.as_ptr().addr()) / size_of::<[u8; 2]>())
+    // The loop has no branch. A mask of 0 is noticed afterwards.
+    let mut common_mask = u64::MAX;
+    let count = starts.partition_point(|start| {
+        let start = offset(*start).min(start_max);
+        let mask = PREFIX_MASKS[usize::from(cells[start])];
+        common_mask &= mask;
+        let word = cells[start + 1..start + 9].try_into().map_or(0, u64::from_be_bytes);
+        word & mask < prefix
+    });
+    (common_mask != 0).then_some(count)
 }
 
-#[cold]
+#[inline(never)]
 fn count_decoded_below(cells: &[u8], starts: &[[u8; 2]], prefix: u64) -> usize {
     let prefix_at =
         |start| short_prefix(cells, start).unwrap_or_else(|| decode_prefix(cells, start));
@@ -426,8 +434,11 @@ impl Node {
     /// Returns the parts of the node. They are empty if its header is damaged.
     #[inline(always)]
     pub(super) fn slots(&self) -> Slots<'_> {
-        let [level, low, high, rest @ ..] = self.bytes() else { return Slots::default() };
-        let (ends, cells) = rest.split_at_checked(2 * offset([*low, *high])).unwrap_or_default();
+        let Some(([level, count @ ..], rest)) = self.bytes().split_first_chunk::<HEADER_BYTES>()
+        else {
+            return Slots::default();
+        };
+        let (ends, cells) = rest.split_at_checked(2 * offset(*count)).unwrap_or_default();
         Slots { level: LEVEL_MAX.min(*level), ends: ends.as_chunks().0, cells }
     }
 
