@@ -25,6 +25,7 @@ mod lookup;
 mod observer;
 mod options;
 pub mod parts;
+mod progress;
 mod record;
 mod recovery_point;
 mod reservation;
@@ -51,6 +52,7 @@ pub use self::key_range::{KeyOrder, KeyRange};
 pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, LossPolicy, Options, Tombstones};
+pub use self::progress::{LogPosition, Step, Ticket};
 pub use self::record::{
     Applied, Entry, LentEdit, LentEdits, Patch, Record, SHARED_VALUE_BYTES_MIN,
 };
@@ -63,28 +65,6 @@ pub use self::stats::{LogStats, Stats};
 /// Size of the largest [head](Replicable::put_head) that may use the disk space reserved for
 /// deletions, in bytes.
 pub const RESERVED_HEAD_BYTES_MAX: usize = 256 << 10;
-
-/// Identifies a pending operation of a store. Unique within the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(
-    /// Must be below 2^63. The engine uses the other numbers.
-    pub u64,
-);
-
-/// A position in a store's write-ahead log. A mutation has the position of the group commit that
-/// writes it to disk, so many mutations share one position.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LogPosition(pub u64);
-
-/// The result of one step of a scan, or of sampling a random key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step<T> {
-    /// The step completed with this result.
-    Done(T),
-    /// Records must be read from disk first. When the ticket is ready, repeat the call with the
-    /// same arguments and then release the ticket.
-    Loading(Ticket),
-}
 
 /// Point reads and writes on the records of one shard.
 ///

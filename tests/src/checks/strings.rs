@@ -25,7 +25,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 
 /// Returns a random request on `key` and its reply, and applies it to the model.
 fn next_request(rng: &mut Rng, key: &str, model: &mut Vec<u8>) -> (Vec<Vec<u8>>, Value) {
-    let number = |it: usize| Value::Integer(i64::try_from(it).unwrap());
+    let number = |it: usize| Value::Integer(i64::try_from(it).expect("a small number"));
     let (at, len) = (offset(rng, model), if rng.u8(..4) == 0 { 20_000 } else { 9 });
     let bytes: Vec<u8> = (0..rng.usize(1..len)).map(|_| rng.u8(..)).collect();
     let end = at + rng.usize(..5 * len);

@@ -199,7 +199,7 @@ fn geospatial_search_reads_only_nearby_pages() {
 }
 
 #[test]
-fn long_string_survives_kills_and_is_read_in_parts() {
+fn long_string_survives_kills() {
     let (_root, data) = temp_path("data");
     let mut model = vec![1; 3 << 20];
     for seed in 0..2 {

@@ -513,7 +513,7 @@ impl View {
         if !writes.is_empty() {
             let mutations = writes.mutations();
             self.store().admit(&mutations, writes.role()).map(|()| {
-                self.store().apply_edited(&mutations, &writes.edits(), LentEdits::default())
+                self.store().apply_edited(&mutations, &writes.edits(), LentEdits::default());
             })?;
         }
         self.recycle_write_set(writes);

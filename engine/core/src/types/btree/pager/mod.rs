@@ -9,24 +9,24 @@
 //! leave a trail of tombstones. The root holds a few free numbers. The others are in a chain of
 //! trunk pages, as in SQLite's free list.
 
+mod root;
+
 use std::ops::{Index, IndexMut, Range};
 use std::rc::Rc;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::model::edits::{self, Edits};
-use gridkv_cluster::model::token::hidden::PAGED;
+use gridkv_cluster::model::edits;
 use gridkv_storage::backend::LentEdit;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+use self::root::StoredRoot;
 use super::TREE_COUNT;
-use super::node::{Node, STAMP_BYTES, intact, short};
+use super::node::{Node, STAMP_BYTES, intact};
 use crate::account::Quota;
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
-use crate::root::{
-    CONTENT_VERSION_BYTES, DETACHED, Id, Kind, Link, MAINTAINED, PageKey, Paging, take,
-};
+use crate::root::{Id, Kind, Link, PageKey, Paging};
 use crate::shard::view::pages::PageWrite;
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
@@ -38,8 +38,6 @@ pub(super) const NEW: usize = PART_COUNT;
 const FIRST_PAGE: usize = NEW + 1;
 /// The pages in earlier frames are found by a linear search.
 const FIRST_INDEXED: usize = FIRST_PAGE + 12;
-/// The size of the entry count and the length of a part.
-const PART_HEADER_BYTES: usize = 6;
 
 /// The size of the free page numbers in a root or a trunk.
 const FREE_BYTES_MAX: usize = 128;
@@ -147,14 +145,6 @@ pub(crate) struct Sealed {
     /// The total length of their keys and values.
     pub(crate) payload_bytes: usize,
     pub(crate) has_lent: bool,
-}
-
-/// A root as it was opened, which is the base of its edits.
-#[derive(Default)]
-struct StoredRoot {
-    bytes: Vec<u8>,
-    /// The offset of each part, and of the end of the last. An absent part is empty.
-    bounds: [usize; PART_COUNT + 1],
 }
 
 /// The nodes of a collection by frame index. The frame of a part has its top node.
@@ -271,110 +261,6 @@ impl Pager {
         }
         self.used_count = FIRST_PAGE;
         self.number_bits = 0;
-    }
-
-    fn decode_root(&mut self, mut root: &[u8]) -> Option<()> {
-        let (mut end, root) = (root.len(), &mut root);
-        if root.split_off_first()? & PAGED != 0 {
-            self.paging = Paging::take(root)?;
-            self.stored_page_count = self.paging.page_count;
-            self.first_key = self.paging.id.page_key(0);
-            let [len] = take(root)?;
-            self.free.extend_from_slice(root.split_off(..usize::from(len))?);
-        }
-        if let [len @ 1..=u8::MAX] = take(root)? {
-            self.meta.extend_from_slice(root.split_off(..usize::from(len))?);
-        }
-        let [present] = take(root)?;
-        if present & MAINTAINED != 0 {
-            *root = root.split_last_chunk::<CONTENT_VERSION_BYTES>()?.0;
-            end -= CONTENT_VERSION_BYTES;
-        }
-        if present & DETACHED != 0 {
-            self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
-        }
-        let tracks_edits = self.tracks_edits();
-        for (part, frame) in self.frames[..PART_COUNT].iter_mut().enumerate() {
-            self.stored_root.bounds[part] = end - root.len();
-            if present >> part & 1 == 1 {
-                self.sizes[part] = u32::from_le_bytes(take(root)?);
-                let len = u16::from_le_bytes(take(root)?);
-                frame.node.load(root.split_off(..usize::from(len))?, tracks_edits);
-                frame.node.slots().is_valid(self.sizes[part]).then_some(())?;
-            }
-        }
-        self.stored_root.bounds[PART_COUNT] = end - root.len();
-        (root.iter().fold(0, |bits, byte| bits | byte) == 0).then_some(())
-    }
-
-    /// Encodes the root after [`Pager::seal`]. Returns the location of its parts.
-    pub(crate) fn encode_root(&self, kind: Kind, out: &mut Vec<u8>) -> Range<usize> {
-        out.clear();
-        out.push(kind as u8);
-        if self.paging.bytes > 0 {
-            out[0] |= PAGED;
-            out.extend_from_slice(&self.paging.encode());
-            out.push(short(self.free.len())[0]);
-            out.extend_from_slice(&self.free);
-        }
-        out.push(short(self.meta.len())[0]);
-        out.extend_from_slice(&self.meta);
-        let present_at = out.len();
-        out.push(0);
-        if let Some(link) = self.detached {
-            out[present_at] = DETACHED;
-            out.extend_from_slice(&link.encode());
-        }
-        let parts_at = out.len();
-        for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
-            out[present_at] |= 1 << part;
-            let bytes = self[part].bytes();
-            let ([a, b, c, d], [e, f]) = (self.sizes[part].to_le_bytes(), short(bytes.len()));
-            out.extend_from_slice(&[a, b, c, d, e, f]);
-            out.extend_from_slice(bytes);
-        }
-        let parts = parts_at..out.len();
-        // A removal may refill an end, and must not need more memory for its headers.
-        for _ in (HEAD..=TAIL).filter(|end| self.paging.bytes > 0 && self.sizes[*end] == 0) {
-            out.extend_from_slice(&[0; 9]);
-        }
-        parts
-    }
-
-    /// Returns how `root` differs from the stored one, if that is tracked. Its `parts` must be as
-    /// [`Pager::encode_root`] has written them.
-    pub(crate) fn root_edits<'e>(
-        &self,
-        (root, parts): (&[u8], Range<usize>),
-        edits: &'e mut Edits,
-    ) -> Option<&'e Edits> {
-        (self.tracks_edits() && root.len() <= edits::OFFSET_MAX / 2).then_some(())?;
-        let (StoredRoot { bytes: stored, bounds }, mut end) = (&self.stored_root, parts.end);
-        edits.start();
-        // From the end to the start, so that the stored offsets stay valid.
-        edits.replace_changed(bounds[PART_COUNT], &stored[bounds[PART_COUNT]..], &root[end..]);
-        for (part, Frame { node, .. }) in self.frames[..PART_COUNT].iter().enumerate().rev() {
-            let old = bounds[part]..bounds[part + 1];
-            if self.sizes[part] == 0 {
-                if !old.is_empty() {
-                    edits.replace(old, &[]);
-                }
-                continue;
-            }
-            let new = &root[end - node.len() - PART_HEADER_BYTES..end];
-            end -= new.len();
-            if !node.edits().has_base() {
-                edits.replace_changed(old.start, &stored[old], new);
-                continue;
-            }
-            edits.push_part(old.start + PART_HEADER_BYTES, node.edits());
-            let header = old.start..old.start + PART_HEADER_BYTES;
-            if stored[header.clone()] != new[..PART_HEADER_BYTES] {
-                edits.replace(header, &new[..PART_HEADER_BYTES]);
-            }
-        }
-        edits.replace_changed(0, &stored[..bounds[0]], &root[..end]);
-        Some(edits)
     }
 
     pub(crate) fn is_empty(&self, kind: Kind) -> bool {
