@@ -64,7 +64,7 @@ fn pages_survive_failovers_and_a_join() {
 
 #[test]
 fn long_string_survives_failovers() {
-    let mut cluster = Cluster::start_ready(3, &Spec::file().with_long_timeout());
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
     let mut model = vec![1; 50_000];
     cluster.members[0].connect().call_ok(&[b"SET", &b"s"[..], &model]);
     for (victim, seed) in [(0, 0), (1, 1)] {

@@ -65,6 +65,30 @@ fn transaction_evicts_none_of_its_keys() {
     assert_eq!((client.cmd("STRLEN b"), client.cmd("DBSIZE")), (Value::Integer(1_150_000), count));
 }
 
+/// The bitmap occupies more than half of the store, so two copies of it never fit.
+#[test]
+fn rebuilding_a_value_evicts_nothing() {
+    let program =
+        ServerProcess::start(&["--cores", "1", "--max-memory", "12MiB", "--eviction", "lru"]);
+    let mut client = program.connect();
+    fill(&mut client, 1, "v");
+    client.call_ok(&["SET", "t", &"v".repeat(7_000_000)]);
+    let (build, zero) = (["SETBIT", "t", "56000000", "1"], Value::Integer(0));
+    assert_eq!(client.call(&build), zero);
+    for _ in 0..3 {
+        assert_eq!((client.cmd("DEL t"), client.call(&build)), (Value::Integer(1), zero.clone()));
+        assert_eq!(client.exec(&[&["SET", "t", "v"], &build]), Some(vec![ok(), zero.clone()]));
+    }
+    assert_eq!(client.cmd("DBSIZE"), Value::Integer(1_001));
+    // The pages of a renamed value keep their ID.
+    client.cmd_ok("MULTI");
+    for line in ["DEL t", "SETBIT {t}a 9000000 1", "RENAME {t}a {t}b", "SETBIT {t}a 9000001 1"] {
+        client.cmd(line);
+    }
+    client.cmd("EXEC");
+    assert_eq!(client.cmd_text("BITPOS {t}b 1"), "9000000");
+}
+
 /// Only an expiry on the key itself makes it an eviction candidate. Field expiries do not.
 #[test]
 #[ignore = "slow"]

@@ -182,6 +182,11 @@ impl<'c> StringChange<'c> {
         self.put(at, std::slice::from_ref(&BYTES[usize::from(byte)]));
     }
 
+    /// Returns true if it gives an empty string all its bytes in one part, as `SET` would.
+    fn is_whole_value(&self) -> bool {
+        matches!(self.parts[..], [(0, bytes)] if self.len == Some(bytes.len()))
+    }
+
     /// Returns the parts, cut at the ends of chunks: a chunk number, an offset in it, and the bytes.
     fn pieces(&self) -> impl Iterator<Item = (usize, usize, &'c [u8])> + Clone {
         self.parts.iter().flat_map(|&(at, bytes)| {
@@ -353,9 +358,12 @@ impl View {
         let (old_len, result) = (value.len(), edit(&mut StringValue::Whole(value), &mut change)?);
         self.budget().refund(old_len);
         let whole_bytes_max = self.slice.step_work / WHOLE_DIVISOR;
+        let is_partial = old_len > 0 || !change.is_whole_value();
         match change.len {
             None => {}
-            Some(len) if len.max(old_len) > whole_bytes_max && self.may_page_strings() => {
+            Some(len)
+                if is_partial && len.max(old_len) > whole_bytes_max && self.may_page_strings() =>
+            {
                 self.move_into_pages(key, old_len, expires_at, &change)?;
             }
             Some(len) => self.overwrite(key, len, &change.parts)?,

@@ -150,7 +150,7 @@ impl MemoryStorage {
     }
 
     /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is
-    /// evicted, and its deletions count as freed memory.
+    /// evicted, and its deletions and shorter values count as freed memory.
     /// Returns the growth of the batch, including the `earlier_bytes` of its other parts.
     pub(super) fn reserve_batch_memory(
         &mut self,
@@ -169,12 +169,11 @@ impl MemoryStorage {
                     added += Table::item_bytes(mutation);
                     growth = growth.max(self.table.growth_bytes_max(*token));
                 }
-                slot if mutation.value.is_some() => {
-                    added += self.needed_bytes(*token, mutation, slot);
-                }
-                // A deletion may leave a tombstone.
                 Some(slot) => {
-                    freed += self.table.bytes_at(slot).saturating_sub(Table::item_bytes(mutation));
+                    // A deletion may leave a tombstone.
+                    let (old, new) = (self.table.bytes_at(slot), Table::item_bytes(mutation));
+                    added += mutation.value.map_or(0, |_| new.saturating_sub(old));
+                    freed += old.saturating_sub(new);
                 }
                 None => {}
             }

@@ -10,6 +10,7 @@ use gridkv_cluster::{Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use super::Collection;
+use super::orphans::predecessor_records;
 use super::pager::{PageSource, Pager};
 use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
@@ -270,8 +271,10 @@ fn write_collection(
     view.check_sizes(key, &[])?;
     let sealed = pager.seal();
     let has_pages = sealed.is_some();
+    let mut orphans = Vec::new();
     if has_pages && pager.stored_page_count == 0 {
         assign_id(view, key, &mut pager.paging)?;
+        orphans = predecessor_records(view, key, &pager.paging)?;
     }
     let parts = pager.encode_root(kind, root);
     if content_version.is_some() {
@@ -302,6 +305,10 @@ fn write_collection(
     let Paging { id, page_count, bytes, .. } = pager.paging;
     let (has_trunks, has_grown) = (pager.has_trunks(), page_count != pager.stored_page_count);
     let (mut pages, mut lent) = (SmallVec::new(), SmallVec::new());
+    if !orphans.is_empty() {
+        // A commit that is applied in steps must free their memory first.
+        pages.extend(orphans.into_iter().map(|key| PageWrite::whole(key, None)));
+    }
     pager.take_changes(&mut pages, &mut lent);
     if bytes == 0 && !has_trunks {
         pages.push(PageWrite::whole(id.owner_key(), None));
