@@ -187,7 +187,9 @@ impl<H: Host> Session<H> {
     /// Delivers the complete reply of a task or a transaction, without attached messages. Returns its
     /// length in bytes, or 0 if it is a part of another reply or is withheld.
     pub fn deliver_chunks(&mut self, host: &mut H, sequence: u64, chunks: Vec<Vec<u8>>) -> usize {
-        host.count_if_error(chunks.first().map_or(&[], Vec::as_slice));
+        if sequence != ATTEMPT {
+            host.count_if_error(chunks.first().map_or(&[], Vec::as_slice));
+        }
         if sequence >= FIRST_PART {
             self.deliver_unqueued(host, sequence, PartOutcome::Reply, &chunks.concat());
             return 0;
