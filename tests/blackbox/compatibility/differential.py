@@ -31,6 +31,8 @@ SCRIPT_CASES = REPOSITORY / "engine/core/src/lua/cases.txt"
 TAG = "{tag}"
 # The shards divide the smallest cache among themselves. Syncs would only make the run slower.
 TINY_CACHE = dict(storage="file", cache="1MiB", shards=64, segment="1MiB", durability="none")
+# By this many cases, that setup must have read from disk.
+COLD_CASES_MAX = 2_000
 # Replaces FLUSHALL there, which syncs the log of every shard.
 DELETE_ALL = ["EVAL", "for _, key in ipairs(redis.call('keys', '*')) do redis.call('del', key) end", "0"]
 KEYS = ["a", "b", "c", "{a}d", ""]
@@ -583,8 +585,10 @@ def main():
             compare_diagnostics([gridkv, valkey], options.seed, counts)
         end = time.monotonic() + options.seconds
         cases = draw_cases(options.seed, options.cluster and not options.database)
-        for case, protocol in itertools.islice(cases, options.cases):
-            if time.monotonic() >= end:
+        count_reads = lambda: int(cluster.nodes[0].metric("wal_reads_total"))
+        for number, (case, protocol) in enumerate(itertools.islice(cases, options.cases)):
+            # A slow machine needs longer to fill the caches.
+            if time.monotonic() >= end and (not options.tiny_cache or number >= COLD_CASES_MAX or count_reads()):
                 break
             if options.cluster:  # The keys of a numbered database would not share a slot in database 0.
                 case = [["SELECT", str(options.database)] if words == ["SELECT", "0"] else words for words in case]
@@ -599,7 +603,7 @@ def main():
                 print(f"HELLO {protocol[0]}", *map(shlex.join, shown), sep="\n")
                 sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, the reference {theirs!r}")
         if options.tiny_cache:
-            read_count = int(cluster.nodes[0].metric("wal_reads_total"))
+            read_count = count_reads()
             expect(read_count > 0, "no record was read from disk")
             counts["reads from disk"] = read_count
     for what, count in counts.most_common():
