@@ -5,7 +5,7 @@ use gridkv_tests::checks::{
     check_events, check_order_of_subscriptions, check_queued_subscriptions, check_replies,
 };
 use gridkv_tests::client::{
-    Client, ReadEnd, bulk, error_text, numbered_keys, simple, text, variadic,
+    Client, ReadEnd, bulk, encode, encode_line, error_text, numbered_keys, simple, text, variadic,
 };
 use gridkv_tests::data::{on_disk, temp_path};
 use gridkv_tests::node::{Node, SHAPES, Shape, with};
@@ -126,6 +126,27 @@ fn subscriptions_change_in_order_with_messages() {
     for node in [Node::on_one_core(), Node::open(on_disk(SHAPES[1], directory.path()))] {
         check_order_of_subscriptions(&mut node.connect(), &mut node.connect());
     }
+}
+
+/// One script queues more deliveries than many event loop iterations can process.
+#[test]
+fn subscription_overtakes_a_backlog() {
+    let node = Node::on_one_core();
+    let mut bystanders: Vec<_> = (0..20).map(|_| node.connect()).collect();
+    bystanders.iter_mut().for_each(|it| _ = it.cmd("SUBSCRIBE busy quiet"));
+    let mut client = node.connect();
+    client.cmd("HELLO 3");
+    client.cmd("SUBSCRIBE last");
+    let flood = "for i = 1, 2000 do redis.call('PUBLISH', 'busy', string.rep('m', 1000)) end \
+                 redis.call('PUBLISH', 'quiet', 'early') redis.call('PUBLISH', 'last', 'early')";
+    let lines = ["SUBSCRIBE quiet", "PSUBSCRIBE q*", "PUBLISH quiet late"].map(encode_line);
+    client.send_raw(&[encode(&["EVAL", flood, "0"]), lines.concat()].concat());
+    assert_eq!(client.reply(), Value::Null);
+    assert_eq!(next_message(&mut client), ["subscribe", "quiet", "2"]);
+    assert_eq!(next_message(&mut client), ["psubscribe", "q*", "3"]);
+    let mut rest = [(); 4].map(|()| client.reply_text());
+    rest.sort();
+    assert_eq!(rest, ["22", "message last early", "message quiet late", "pmessage q* quiet late"]);
 }
 
 #[test]

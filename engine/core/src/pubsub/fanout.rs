@@ -8,6 +8,7 @@
 //! # Invariants
 //!
 //! - A subscriber receives its messages in the order in which they reached the core, without gaps.
+//! - It receives no message that was published before it subscribed, however long that was queued.
 //! - A subscriber is disconnected only for a [`Disconnect`] reason of its own.
 //! - Shared frames take at most [`Limits::shared_bytes`], plus the frames of one run.
 //! - One call of [`Fanout::deliver`] does a bounded amount of work, and always makes progress.
@@ -275,6 +276,7 @@ impl<X> Sender<'_, X> {
     fn send_event<C: Copy>(
         &mut self,
         Event { class, name, key }: Event<'_>,
+        version: u64,
         subscriptions: &mut Subscriptions<C>,
     ) where
         X: Connections<C>,
@@ -293,6 +295,7 @@ impl<X> Sender<'_, X> {
             self.encoder.cache = FrameCache::default();
             subscriptions.visit_for_event(
                 channel,
+                version,
                 self,
                 |sender, connection| sender.connections.may_read(connection, stored),
                 |sender, recipient| sender.send(&run, &recipient),
@@ -419,10 +422,8 @@ impl<C: Copy> Fanout<C> {
         if let Some(topic) = self.lossy_topics.pop_first() {
             return Some(FanoutStep::Loss { topic, next: 0 });
         }
-        Some(FanoutStep::Run {
-            len: run_len(&self.batches.front()?.messages[self.offset..]),
-            next: 0,
-        })
+        let (_, messages) = self.batches.front()?.messages_at(self.offset);
+        Some(FanoutStep::Run { len: run_len(messages), next: 0 })
     }
 
     /// Queues a run for its subscribers. Returns the remaining task if the work budget runs out
@@ -435,8 +436,8 @@ impl<C: Copy> Fanout<C> {
         connections: &mut impl Connections<C>,
     ) -> Option<FanoutStep> {
         let Self { subscriptions, budget, batches, encoder, offset, .. } = self;
-        let batch = &batches[0].messages;
-        let run = &batch[*offset..*offset + len];
+        let (version, rest) = batches[0].messages_at(*offset);
+        let run = &rest[..len];
         let (kind, channel, payload) =
             messages(run).next().expect("a router posts only valid messages");
         let mut sender = Sender { connections, encoder, budget, limits };
@@ -444,18 +445,18 @@ impl<C: Copy> Fanout<C> {
         if kind == TopicKind::Events
             && let Some(event) = Event::decode(payload)
         {
-            sender.send_event(event, subscriptions);
+            sender.send_event(event, version, subscriptions);
         }
         let send = |recipient: Recipient<'_, C>| {
             sender.send(run, &recipient);
             !budget.is_spent()
         };
-        if let Some(next) = subscriptions.visit((kind, channel), next, send) {
+        if let Some(next) = subscriptions.visit((kind, channel), version, next, send) {
             return Some(FanoutStep::Run { len, next });
         }
         encoder.cache = FrameCache::default();
         *offset += len;
-        if *offset == batch.len() {
+        if *offset == batches[0].messages.len() {
             batches.pop_front();
             *offset = 0;
         }
@@ -470,7 +471,8 @@ impl<C: Copy> Fanout<C> {
         next: u64,
         connections: &mut impl Connections<C>,
     ) -> Option<FanoutStep> {
-        let next = self.subscriptions.visit((topic.kind, &topic.name), next, |recipient| {
+        let channel = (topic.kind, &topic.name[..]);
+        let next = self.subscriptions.visit(channel, u64::MAX, next, |recipient| {
             let reason = match recipient.matches.as_deref() {
                 None => Some(Disconnect::SlowPatterns),
                 Some(matches) => (!matches.is_empty()).then_some(Disconnect::MissedMessages),

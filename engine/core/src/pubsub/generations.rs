@@ -1,7 +1,7 @@
 //! Tells a core when it has processed all batches of messages that existed at some earlier time.
 //!
-//! A change of subscriptions waits for that, so that a client receives exactly the messages that were
-//! published while it was subscribed. Waiting for an empty backlog instead could take forever.
+//! A change of subscriptions waits for that, so that its confirmation follows the messages that were
+//! published before it. Waiting for an empty backlog instead could take forever.
 //!
 //! Each batch belongs to the generation in which it was created. The core starts a new generation and
 //! waits for the old one to drain, as in the grace period of sleepable RCU (McKenney, 2006).

@@ -170,6 +170,8 @@ pub enum Redirect {
 pub struct Delivery {
     /// Encoded [`Entry::Message`] entries.
     pub messages: Vec<u8>,
+    /// The offset of each message at which the [`Directory::version`] had changed, and that version.
+    versions: Vec<(usize, u64)>,
     /// Encoded invalidation entries.
     pub changes: Vec<u8>,
     /// Mail for individual clients.
@@ -188,6 +190,14 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Returns the [`Directory::version`] at which the message at `offset` was published, and all
+    /// messages from there on that have the same. `O(log n)`.
+    pub(super) fn messages_at(&self, offset: usize) -> (u64, &[u8]) {
+        let next = self.versions.partition_point(|(start, _)| *start <= offset);
+        let end = self.versions.get(next).map_or(self.messages.len(), |(start, _)| *start);
+        (self.versions[next - 1].1, &self.messages[offset..end])
+    }
+
     const fn invalidation_bytes(&self) -> usize {
         self.changes.len() + self.redirect_bytes
     }
@@ -223,13 +233,13 @@ impl Outbox {
         self.backlog.work.load(Ordering::SeqCst) + self.batch.work
     }
 
-    /// Adds a message for `count` subscriptions, or records its loss. Returns the work that it
-    /// causes.
+    /// Adds a message for the `count` subscriptions that existed at `version`, or records its loss.
+    /// Returns the work that it causes.
     fn push(
         &mut self,
         (kind, channel): (TopicKind, &[u8]),
         payload: &[u8],
-        count: usize,
+        (count, version): (usize, u64),
         limits: Limits,
     ) -> usize {
         let copied = if payload.len() > COPY_BYTES_MAX { REFERENCE_BYTES } else { payload.len() };
@@ -239,6 +249,9 @@ impl Outbox {
         } else if !self.reserve.admit((kind, channel), payload.len(), limits.reserve_bytes) {
             self.batch.lossy_topics.insert(Topic { kind, name: channel.to_vec() });
             return work;
+        }
+        if self.batch.versions.last().is_none_or(|(_, last)| *last != version) {
+            self.batch.versions.push((self.batch.messages.len(), version));
         }
         Entry::Message { kind, channel, payload }.encode(&mut self.batch.messages);
         self.batch.membership.get_or_insert_with(|| self.backlog.generations.join());
@@ -416,7 +429,7 @@ impl Router {
 
     /// Sends the keyspace events that were not attached to a reply. In a cluster, one replica
     /// reports the expiry or the eviction of a key to all members.
-    fn send_events(&mut self) {
+    pub(crate) fn send_events(&mut self) {
         let entries = self.changed_keys.events.take();
         self.on_peer_messages(&entries);
         let entries = self.changed_keys.cluster_events.take();
@@ -446,7 +459,8 @@ impl Router {
         }
         for &(core, count) in &audience.cores {
             let outbox = &mut self.outboxes[core];
-            let work = outbox.push((kind, channel), payload, count, self.limits);
+            let work =
+                outbox.push((kind, channel), payload, (count, self.audiences_version), self.limits);
             if core == self.core {
                 publisher.last_local = Some(outbox.backlog.generations.current());
             }
@@ -523,14 +537,16 @@ impl Router {
         self.outboxes[self.core].backlog.generations.current()
     }
 
-    /// Returns true once the fan-out of this core has processed all messages of `generation`. While the core
-    /// is congested, that may take long, so only the messages of `publisher` count. Call it in each event loop
-    /// iteration until then.
+    /// Returns true if the fan-out of this core may take long to process the messages published so far.
+    pub fn is_behind(&self) -> bool {
+        self.outboxes[self.core].work() > self.limits.work
+    }
+
+    /// Returns true once the fan-out of this core has processed all messages of `generation`. While it is
+    /// behind, only the messages of `publisher` count. Call it in each event loop iteration until then.
     pub fn poll_delivered(&self, generation: Generation, publisher: Publisher) -> bool {
-        let outbox = &self.outboxes[self.core];
-        let is_congested = outbox.work() > self.limits.work;
-        let awaited = if is_congested { publisher.last_local } else { Some(generation) };
-        awaited.is_none_or(|it| outbox.backlog.generations.poll_drained(it))
+        let awaited = if self.is_behind() { publisher.last_local } else { Some(generation) };
+        awaited.is_none_or(|it| self.outboxes[self.core].backlog.generations.poll_drained(it))
     }
 
     /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command

@@ -53,6 +53,9 @@ pub struct SubscribingClient<'a, C> {
     pub accounts: ClientAccounts,
 }
 
+/// The first [`Directory::version`] whose messages a subscription receives.
+type Since = u64;
+
 /// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to
 /// date.
 #[derive(Debug)]
@@ -61,7 +64,7 @@ pub struct Subscriptions<C> {
     directory: Arc<Directory>,
     subscribers: BTreeMap<u64, Subscriber<C>>,
     /// The subscribers of each channel, indexed by [`TopicKind`]. Patterns are not stored here.
-    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, C>>; KIND_COUNT],
+    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, (C, Since)>>; KIND_COUNT],
     pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
     event_clients: BTreeSet<u64>,
@@ -85,7 +88,7 @@ struct UserTotals {
 struct Subscriber<C> {
     connection: C,
     /// Indexed by [`TopicKind`].
-    names: [BTreeSet<Vec<u8>>; KINDS.len()],
+    names: [BTreeMap<Vec<u8>, Since>; KINDS.len()],
     event_name_count: usize,
     user: Option<String>,
     charge: ClientCharge,
@@ -179,7 +182,8 @@ impl<C: Copy> Subscriptions<C> {
         name: &[u8],
     ) -> Result<(), Failure> {
         let SubscribingClient { client, connection, user, ref accounts } = *requester;
-        if self.subscribers.get(&client).is_some_and(|it| it.names[kind as usize].contains(name)) {
+        let has_name = |it: &Subscriber<C>| it.names[kind as usize].contains_key(name);
+        if self.subscribers.get(&client).is_some_and(has_name) {
             return Ok(());
         }
         self.renew_budgets(now);
@@ -197,7 +201,10 @@ impl<C: Copy> Subscriptions<C> {
             let text = format!("ERR too many bytes are held for {limit_name} (request_memory)");
             return Err(Failure::Text(text));
         }
-        subscriber.names[kind as usize].insert(name.to_vec());
+        let topic = Topic { kind, name: name.to_vec() };
+        self.directory.add(&topic, directory::Subscriber::Client(self.core));
+        let since = self.directory.version();
+        subscriber.names[kind as usize].insert(topic.name, since);
         if may_match_events(kind, name) {
             subscriber.event_name_count += 1;
             self.event_clients.insert(client);
@@ -209,10 +216,8 @@ impl<C: Copy> Subscriptions<C> {
             }
         } else {
             let channels = &mut self.channels[kind as usize];
-            channels.entry(name.to_vec()).or_default().insert(client, connection);
+            channels.entry(name.to_vec()).or_default().insert(client, (connection, since));
         }
-        let topic = Topic { kind, name: name.to_vec() };
-        self.directory.add(&topic, directory::Subscriber::Client(self.core));
         self.set_event_flags(self.event_flags);
         Ok(())
     }
@@ -220,7 +225,7 @@ impl<C: Copy> Subscriptions<C> {
     /// Removes a subscription, if the client has it. `O(log n)`.
     pub fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return };
-        let Some(name) = subscriber.names[kind as usize].take(name) else { return };
+        let Some((name, _)) = subscriber.names[kind as usize].remove_entry(name) else { return };
         subscriber.charge.subtract(memory_bytes(&name));
         if may_match_events(kind, &name) {
             subscriber.event_name_count -= 1;
@@ -259,7 +264,7 @@ impl<C: Copy> Subscriptions<C> {
         if subscriber.names[TopicKind::Pattern as usize].is_empty() {
             self.pattern_clients.remove(&client);
         }
-        if subscriber.names.iter().all(BTreeSet::is_empty) {
+        if subscriber.names.iter().all(BTreeMap::is_empty) {
             self.subscribers.remove(&client);
         }
         self.set_event_flags(self.event_flags);
@@ -277,7 +282,7 @@ impl<C: Copy> Subscriptions<C> {
 
     /// Returns the numbers of a client's channels, patterns and shard channels.
     pub fn counts(&self, client: u64) -> [usize; 3] {
-        self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeSet::len))
+        self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeMap::len))
     }
 
     /// Returns the number of clients with subscriptions.
@@ -308,22 +313,24 @@ impl<C: Copy> Subscriptions<C> {
     /// Returns the names of as many of a client's subscriptions of one kind as one step removes.
     pub fn first_names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
         let subscriber = self.subscribers.get(&client);
-        let names = subscriber.iter().flat_map(|it| &it.names[kind as usize]);
+        let names = subscriber.iter().flat_map(|it| it.names[kind as usize].keys());
         names.take(STEP_NAME_COUNT).cloned().collect()
     }
 
     /// Returns true if `is_allowed` accepts every subscription of a client.
     pub fn all_allowed(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
         let Some(subscriber) = self.subscribers.get(&client) else { return true };
-        let names = |kind: TopicKind| subscriber.names[kind as usize].iter();
+        let names = |kind: TopicKind| subscriber.names[kind as usize].keys();
         KINDS.into_iter().all(|kind| names(kind).all(|name| is_allowed(kind, name)))
     }
 
     /// Visits the subscribers of a channel and the clients with patterns, once each, in ID order
-    /// starting at `first`. If `visit` returns false, stops and returns the ID at which to resume.
+    /// starting at `first`. Only subscriptions that existed at the directory's `version` match. If `visit`
+    /// returns false, stops and returns the ID at which to resume.
     pub(super) fn visit(
         &mut self,
         (kind, channel): (TopicKind, &[u8]),
+        version: u64,
         first: u64,
         mut visit: impl FnMut(Recipient<'_, C>) -> bool,
     ) -> Option<u64> {
@@ -338,17 +345,18 @@ impl<C: Copy> Subscriptions<C> {
             let candidates =
                 [exact.peek().map(|(client, _)| **client), pattern_clients.peek().map(|it| **it)];
             let client = candidates.into_iter().flatten().min()?;
-            let by_name =
-                exact.next_if(|(id, _)| **id == client).map(|(_, connection)| *connection);
-            let matches: Matches<'_> = by_name.iter().map(|_| None).collect();
+            let by_name = exact.next_if(|(id, _)| **id == client).map(|(_, it)| *it);
+            let matches: Matches<'_> =
+                by_name.iter().filter(|(_, since)| *since <= version).map(|_| None).collect();
             let recipient = match (pattern_clients.next_if_eq(&&client), by_name) {
-                (None, Some(connection)) => {
+                (None, Some((connection, _))) => {
                     Recipient { connection, matches: Some(matches), steps: 0 }
                 }
                 _ => {
                     let subscriber =
                         self.subscribers.get_mut(&client).expect("the client has patterns");
-                    subscriber.match_patterns(matches, channel, free_steps, &mut self.users)
+                    let message = (channel, version);
+                    subscriber.match_patterns(matches, message, free_steps, &mut self.users)
                 }
             };
             if !visit(recipient) {
@@ -362,6 +370,7 @@ impl<C: Copy> Subscriptions<C> {
     pub(super) fn visit_for_event<X>(
         &mut self,
         channel: &[u8],
+        version: u64,
         context: &mut X,
         is_allowed: impl Fn(&mut X, C) -> bool,
         mut visit: impl FnMut(&mut X, Recipient<'_, C>),
@@ -370,9 +379,10 @@ impl<C: Copy> Subscriptions<C> {
             let subscriber =
                 self.subscribers.get_mut(client).expect("the client has subscriptions");
             if is_allowed(context, subscriber.connection) {
-                let is_named = subscriber.names[TopicKind::Channel as usize].contains(channel);
-                let matches = is_named.then_some(None).into_iter().collect();
-                visit(context, subscriber.match_patterns(matches, channel, 0, &mut self.users));
+                let since = subscriber.names[TopicKind::Channel as usize].get(channel);
+                let matches = since.iter().filter(|it| ***it <= version).map(|_| None).collect();
+                let message = (channel, version);
+                visit(context, subscriber.match_patterns(matches, message, 0, &mut self.users));
             }
         }
     }
@@ -384,12 +394,12 @@ impl<C: Copy> Subscriptions<C> {
 }
 
 impl<C: Copy> Subscriber<C> {
-    /// Adds the patterns that match `channel`, and charges the comparisons beyond `free_steps` to
-    /// the client and its user.
+    /// Adds the patterns that match `channel` and existed at `version`, and charges the comparisons
+    /// beyond `free_steps` to the client and its user.
     fn match_patterns<'a>(
         &'a mut self,
         mut matches: Matches<'a>,
-        channel: &[u8],
+        (channel, version): (&[u8], u64),
         free_steps: u64,
         users: &mut BTreeMap<String, UserTotals>,
     ) -> Recipient<'a, C> {
@@ -399,11 +409,9 @@ impl<C: Copy> Subscriber<C> {
         }
         let mut steps_left = MESSAGE_WORK_MAX + free_steps;
         let patterns = &self.names[TopicKind::Pattern as usize];
-        let seek = |from: Bound<&[u8]>| {
-            patterns.range::<[u8], _>((from, Bound::Unbounded)).map(|it| (it, ()))
-        };
-        let compared = glob::candidates(channel, seek).try_for_each(|(pattern, ())| {
-            if glob::matches_within(pattern, channel, &mut steps_left)? {
+        let seek = |from: Bound<&[u8]>| patterns.range::<[u8], _>((from, Bound::Unbounded));
+        let compared = glob::candidates(channel, seek).try_for_each(|(pattern, since)| {
+            if glob::matches_within(pattern, channel, &mut steps_left)? && *since <= version {
                 matches.push(Some(&pattern[..]));
             }
             Some(())

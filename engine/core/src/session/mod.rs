@@ -536,9 +536,9 @@ impl<H: Host> Session<H> {
             if overtaking.is_some_and(|it| self.must_await_log(host, it, &arguments)) {
                 return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
             }
-            if overtaking.is_some_and(Command::changes_subscriptions)
+            if let Some(command) = overtaking.filter(|it| it.changes_subscriptions())
                 && self.client.multi.is_none()
-                && let Some(pause) = self.await_earlier_messages(host)
+                && let Some(pause) = self.await_earlier_messages(host, command)
             {
                 return Some(EarlyStop::Pause(parsed.start, pause));
             }
@@ -599,7 +599,7 @@ impl<H: Host> Session<H> {
         let resets = command.has(Flag::Resets) && command.accepts_arity(parsed.arguments.len());
         if self.client.subscription_counts != [0; _]
             && (resets || command.name == "quit")
-            && let Some(pause) = self.await_earlier_messages(host)
+            && let Some(pause) = self.await_earlier_messages(host, command)
         {
             return Some(pause);
         }

@@ -50,12 +50,22 @@ impl<H: Host> Session<H> {
         self.split.is_some() && self.earlier_messages.is_some_and(|it| !it.are_delivered)
     }
 
-    /// Returns the reason why subscriptions cannot change yet. The fan-out uses the subscriptions that
-    /// exist when it processes a message, so it must first process those that were published earlier.
+    /// Returns the reason why `command` cannot change subscriptions yet. The fan-out must first process the
+    /// messages that were published earlier: a removal would lose them, and any confirmation overtake them.
     #[cold]
-    pub(super) fn await_earlier_messages(&mut self, host: &mut H) -> Option<Pause> {
+    pub(super) fn await_earlier_messages(
+        &mut self,
+        host: &mut H,
+        command: &Command,
+    ) -> Option<Pause> {
         if self.held.as_ref().is_some_and(|it| !it.messages.is_empty()) {
             return Some(Pause::AwaitsReplies);
+        }
+        // A new subscription does not receive them, so it is not worth a long wait.
+        if matches!(command.run, Run::Subscribe(_)) && host.router().is_behind() {
+            host.router_mut().send_events();
+            self.earlier_messages = None;
+            return None;
         }
         let follows_change = self.client.last_command.is_some_and(Command::changes_subscriptions);
         let received_bytes = self.received_bytes;

@@ -102,7 +102,7 @@ impl<H: Host> Session<H> {
         let command = request.command(0);
         while let Some(start) = *next {
             if host.core().budget().is_spent()
-                || (start == 1 && self.await_earlier_messages(host).is_some())
+                || (start == 1 && self.await_earlier_messages(host, command).is_some())
             {
                 return;
             }
