@@ -169,13 +169,20 @@ impl MemoryStorage {
     }
 
     /// Frees about `budget` slots of cleared tables, or else defragments the heap.
-    #[inline]
+    #[inline(always)]
     fn reclaim(&mut self, budget: usize) {
+        if !self.teardowns.is_empty() || self.table.needs_compaction() {
+            self.reclaim_some(budget);
+        }
+    }
+
+    #[inline(never)]
+    fn reclaim_some(&mut self, budget: usize) {
         if let Some(teardown) = self.teardowns.front_mut() {
             if teardown.step(budget) {
                 self.teardowns.pop_front();
             }
-        } else if self.table.needs_compaction() {
+        } else {
             self.table.compact(budget / COMPACTION_COST);
         }
     }

@@ -126,6 +126,13 @@ impl MemoryStorage {
     /// Prepares other threads for a change of a key, which is durable at `position`.
     #[inline]
     pub(crate) fn before_write(&mut self, token: Token, key: &[u8], position: LogPosition) {
+        if self.gate.is_some() {
+            self.before_shared_write(token, key, position);
+        }
+    }
+
+    #[inline(never)]
+    fn before_shared_write(&mut self, token: Token, key: &[u8], position: LogPosition) {
         let Some(gate) = &self.gate else { return };
         let is_kept = self.previous.as_mut().is_some_and(|previous| {
             previous.remove_durable(gate.durable(), REMOVALS_PER_WRITE);
