@@ -115,6 +115,16 @@ impl Id {
         key[11] = OWNER;
         key
     }
+
+    /// Returns the keys to delete for some of its `page_count` pages. The owner follows the last page.
+    pub(crate) fn keys(
+        self,
+        numbers: Range<u32>,
+        page_count: u32,
+    ) -> impl Iterator<Item = PageKey> {
+        let owner = (numbers.end == page_count).then(|| self.owner_key());
+        numbers.map(move |number| self.page_key(number)).chain(owner)
+    }
 }
 
 /// The part of a root that describes its pages.

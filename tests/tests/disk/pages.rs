@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use gridkv_core::resp::Value;
 use gridkv_tests::checks::strings::{assert_string, check_long_string};
 use gridkv_tests::client::{Client, encode_line, items};
 use gridkv_tests::cluster::free_address;
@@ -196,6 +197,32 @@ fn geospatial_search_reads_only_nearby_pages() {
     assert_eq!([near.0, row.0, first.0, all.0], [5, SIDE, 3, SIDE * SIDE]);
     assert!(near.1 > 0 && near.1.max(first.1) * 10 < all.1, "{near:?} {first:?} {all:?}");
     assert!(row.1 * 3 < all.1, "{row:?} {all:?}");
+}
+
+#[test]
+fn partial_read_pages_a_string_on_disk() {
+    let (_root, data) = temp_path("data");
+    let model: Vec<u8> = (0..=250).cycle().take(3 << 20).collect();
+    let (program, mut client) = start(&data, "file");
+    client.call_ok(&[b"SET", &b"s"[..], &model, b"EXAT", b"4000000000"]);
+    kill(program);
+
+    let (program, mut client) = start(&data, "file");
+    let mut watcher = program.connect();
+    watcher.cmd_ok("WATCH s");
+    // The value exceeds the cache, so each read of the whole record goes to the disk.
+    wait_for("a page is cached", || {
+        let read_count = program.metric("gridkv_wal_reads_total");
+        assert_eq!(client.cmd_text("GETBIT s 15"), "1");
+        program.metric("gridkv_wal_reads_total") == read_count
+    });
+    watcher.cmd_ok("MULTI");
+    watcher.cmd("EXPIRETIME s");
+    assert_eq!(items(&watcher.cmd("EXEC")), [Value::Integer(4_000_000_000)]);
+    kill(program);
+
+    let (_program, mut client) = start(&data, "file");
+    assert_string(&mut client, "s", &model);
 }
 
 #[test]

@@ -79,6 +79,9 @@ fn rebuilding_a_value_evicts_nothing() {
         assert_eq!((client.cmd("DEL t"), client.call(&build)), (Value::Integer(1), zero.clone()));
         assert_eq!(client.exec(&[&["SET", "t", "v"], &build]), Some(vec![ok(), zero.clone()]));
     }
+    client.call_ok(&["SET", "t", &"v".repeat(7_000_000)]);
+    assert_eq!(client.call(&build), zero);
+    assert_eq!(client.cmd("BITOP NOT t t"), Value::Integer(7_000_001));
     assert_eq!(client.cmd("DBSIZE"), Value::Integer(1_001));
     // The pages of a renamed value keep their ID.
     client.cmd_ok("MULTI");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::check_watch_of_expiring_field;
 use gridkv_tests::checks::strings::{assert_string, check_long_string};
-use gridkv_tests::client::{flatten, items, scan_with, text};
+use gridkv_tests::client::{encode_line, flatten, items, scan_with, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::pages::{assert_members, element, fill};
 use gridkv_tests::wait_for;
@@ -199,6 +199,14 @@ fn long_string_matches_a_vector() {
             assert!(node.blocking().stats().unwrap().hidden_count > 0);
             assert_eq!(client.cmd_text(&format!("PEXPIRETIME {key}")), "9000000000000");
             assert!(node.blocking().get(key).unwrap().as_ref() == Some(&model));
+            // Readers of one event loop iteration share a copy, but only of one version.
+            let (get, append) = (format!("GET {key}"), format!("APPEND {key} x"));
+            client.send_raw(&[&get, &get, &append, &get].map(|it| encode_line(it)).concat());
+            let before = Value::Bulk(model.clone());
+            model.push(b'x');
+            let replies = [(); 4].map(|()| client.reply());
+            assert!(replies[0] == before && replies[1] == before);
+            assert!(replies[3] == Value::Bulk(model.clone()));
             assert_eq!(client.cmd_text(&format!("COPY {key} copy REPLACE")), "1");
             assert_string(&mut client, "copy", &model);
             client.cmd(&format!("DEL {key} copy"));

@@ -40,7 +40,7 @@ fn with_bit(byte: u8, offset: u64, is_set: bool) -> u8 {
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
     let offset = parse_bit_offset(call.args[2])?;
-    let byte = call.view.read_part(call.key, |value| value.byte(byte_index(offset)))?;
+    let byte = call.view.read_bytes(call.key, 1, |value| value.byte(byte_index(offset)))?;
     call.reply.integer(read_bit(byte.as_slice(), offset % 8).into());
     Ok(())
 }
@@ -558,8 +558,9 @@ pub(crate) fn bitfield_read_only(call: &mut KeyCall<'_, '_>) -> Result {
         };
         fields.push(field);
     }
-    let value =
-        &call.view.read_part(call.key, |it| FieldBytes::read(it, fields.iter().copied()))?;
+    let value = &call
+        .view
+        .read_bytes(call.key, fields.len(), |it| FieldBytes::read(it, fields.iter().copied()))?;
     call.reply.array(fields.len());
     fields.iter().for_each(|field| call.reply.integer(field.get(value)));
     Ok(())

@@ -189,12 +189,8 @@ fn move_pages(
     pages.push(PageWrite::whole(paging.id.owner_key(), Some(&owner)));
     if options.removes_source && paging.id != id {
         // Leaving these to the sweep would need the memory for both copies.
-        let keys = (0..page_count).map(|it| id.page_key(it)).chain([id.owner_key()]);
-        scope.view.write_pages(
-            &keys.map(|it| PageWrite::whole(it, None)).collect::<Vec<_>>(),
-            &[],
-            None,
-        )?;
+        let deletions = id.keys(0..page_count, page_count).map(PageWrite::deletion);
+        scope.view.write_pages(&deletions.collect::<Vec<_>>(), &[], None)?;
     }
     scope.view.write_pages(&pages, &[], None)
 }

@@ -36,6 +36,10 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 /// Replies with a string in pages. Fails for another type.
 #[cold]
 fn get_paged(call: &mut KeyCall<'_, '_>) -> Result {
+    if let Some(value) = &mut call.value {
+        **value = Some(call.view.share_pages(call.key)?);
+        return Ok(());
+    }
     let len = call.view.read_pages(call.key, |value| {
         write_range(&mut call.reply, value, 0..value.len()).map(|()| value.len())
     })?;
@@ -275,7 +279,9 @@ pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
 /// `GETRANGE key start end`: both ends are inclusive; negative ones count from the end.
 pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
     let (start, end) = (integer(call.args[2])?, integer(call.args[3])?);
-    let len = call.view.read_part(call.key, |value| {
+    // Ends with different signs span an unknown share of the value.
+    let span = usize::try_from(end.abs_diff(start)).ok().filter(|_| (start < 0) == (end < 0));
+    let len = call.view.read_bytes(call.key, span.unwrap_or(usize::MAX), |value| {
         let range = byte_range(value.len(), start, end);
         write_range(&mut call.reply, value, range.clone()).map(|()| range.len())
     })?;

@@ -20,6 +20,7 @@ use crate::shard::indexes::absences::Alarm;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Key, View};
 use crate::types::hash::next_field_expiry;
+use crate::types::string::may_be_paged;
 
 /// The arguments of a request, starting with the command name.
 pub type Args<'w> = SmallVec<[&'w [u8]; 8]>;
@@ -68,7 +69,7 @@ pub struct Watch {
     pub key: Vec<u8>,
     /// The content version, or `None` if the key had no value.
     pub version: Option<Version>,
-    /// False if the value was no collection, so that any write changes it.
+    /// False if the value was no collection and cannot become one by itself, so that any write changes it.
     pub may_be_maintained: bool,
     /// When the next field of a hash expires. That modifies the hash without changing its version.
     pub field_expires_at: Option<WallTime>,
@@ -89,7 +90,8 @@ impl Watch {
         let mut watch = Self { key: key.bytes.to_vec(), ..Self::default() };
         if let Some(record) = view.peek(key)? {
             watch.version = Some(content_version(record));
-            watch.may_be_maintained = record.value_type == ValueType::Collection;
+            watch.may_be_maintained =
+                record.value_type == ValueType::Collection || may_be_paged(&record);
             watch.field_expires_at = next_field_expiry(view, key)?;
         } else if !view.is_dry_run() && view.leader_slot().is_none() {
             watch.alarm = Some(view.inspect(key, |shard, key| shard.absences.watch(key.token))?);

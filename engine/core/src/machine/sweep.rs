@@ -9,6 +9,9 @@
 //!
 //! Each step is an ordinary job. In a cluster, every replica has the same suspects. The leader of
 //! the slot deletes at once, and another replica only if nothing happens for [`RETRY_DELAY`].
+//!
+//! A standalone node also moves long strings that are read in parts into pages, one at a time. In a
+//! cluster, that write could replace a plain one which the leader has not seen.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +21,7 @@ use gridkv_cluster::{Instant, Token};
 
 use super::Core;
 use crate::error::{Error, Result, Wait};
-use crate::exec::job::{Access, Job};
+use crate::exec::job::{Access, Job, LentWork};
 use crate::root::Id;
 use crate::shard::{Shard, Shards};
 use crate::types::btree::orphans::{
@@ -40,6 +43,8 @@ enum Step {
     Delete(Id, Cursor),
     /// Reclaims flushed values of the shard that owns this token.
     Reclaim(Token),
+    /// Moves a string into pages.
+    Page,
 }
 
 /// What follows a step.
@@ -48,6 +53,7 @@ enum Next {
     Now(Step),
     Later(Step),
     DeleteIfLeader(Id),
+    NextString,
 }
 
 /// The results of finished steps. The lock is never contended, but a job must be `Send`.
@@ -65,6 +71,7 @@ pub(super) struct Sweep {
     ready: VecDeque<Step>,
     delayed: VecDeque<(Instant, Step)>,
     running_count: usize,
+    is_paging: bool,
     results: Results,
     is_stopped: bool,
 }
@@ -78,7 +85,11 @@ impl Sweep {
 
     #[inline]
     pub(super) fn next_deadline(&self, shards: &Shards) -> Option<Instant> {
-        let has_work = |shard: &Shard| shard.owners.has_suspects() || shard.has_new_reclamation();
+        let has_work = |shard: &Shard| {
+            shard.owners.has_suspects()
+                || shard.has_new_reclamation()
+                || (shard.string_to_page.is_some() && !self.is_paging)
+        };
         let has_steps = !self.ready.is_empty() || shards.iter().any(has_work);
         let is_due = (has_steps && self.running_count < STEP_COUNT_MAX)
             || (self.running_count > 0 && !self.results.lock().is_empty());
@@ -96,12 +107,13 @@ impl Core {
     /// Starts the steps that are due.
     #[inline(never)]
     pub(super) fn advance_sweep(&mut self, now: Instant) {
-        let Sweep { ready, delayed, running_count, results, .. } = &mut self.sweep;
+        let Sweep { ready, delayed, running_count, is_paging, results, .. } = &mut self.sweep;
         let leads = |id: Id| self.replication.as_ref().is_none_or(|it| it.leads(Token(id.token)));
         for next in results.lock().drain(..) {
             *running_count -= 1;
             match next {
                 Next::Nothing => {}
+                Next::NextString => *is_paging = false,
                 Next::Now(step) => ready.push_back(step),
                 Next::Later(step) => delayed.push_back((now + RETRY_DELAY, step)),
                 Next::DeleteIfLeader(id) if leads(id) => {
@@ -129,27 +141,34 @@ impl Core {
             && let Some(step) =
                 self.sweep.ready.pop_front().or_else(|| suspect(&self.shards).map(Step::Check))
         {
-            let root = if let Step::Delete(id, _) = step {
-                let key = self.shards.shard(Token(id.token)).owners.root_key(id);
-                Some((self.shards.token_key().token(&key), key))
-            } else {
-                None
+            let key = match step {
+                Step::Delete(id, _) => Some(self.shards.shard(Token(id.token)).owners.root_key(id)),
+                _ => None,
             };
-            let results = self.sweep.results.clone();
-            self.sweep.running_count += 1;
-            self.start_job(Box::new(SweepJob {
-                step,
-                root,
-                next: Err(Wait::Yield.into()),
-                results,
-            }));
+            self.start_sweep_step(step, key);
         }
+        if !self.sweep.is_paging {
+            let may_page = |it: &Shard| self.replication.is_none() && !it.is_low_on_space();
+            let take = |it: &mut Shard| it.string_to_page.take().filter(|_| may_page(it));
+            let key = self.shards.iter_mut().find_map(take);
+            if key.is_some() {
+                self.sweep.is_paging = true;
+                self.start_sweep_step(Step::Page, key);
+            }
+        }
+    }
+
+    fn start_sweep_step(&mut self, step: Step, key: Option<Vec<u8>>) {
+        let root = key.map(|key| (self.shards.token_key().token(&key), key));
+        let (next, results) = (Err(Wait::Yield.into()), self.sweep.results.clone());
+        self.sweep.running_count += 1;
+        self.start_job(Box::new(SweepJob { step, root, next, results }));
     }
 }
 
 struct SweepJob {
     step: Step,
-    /// The key under which a deletion runs.
+    /// The key that the step writes.
     root: Option<(Token, Vec<u8>)>,
     next: Result<Next>,
     results: Results,
@@ -189,6 +208,10 @@ impl SweepJob {
                 store.reclaim_flushed()?;
                 if store.shard.is_reclaiming() { Next::Now(self.step) } else { Next::Nothing }
             }
+            Step::Page => {
+                let view = shards.by_token(self.token().expect("the step has a key"));
+                view.page_string(view.key(self.key())).map(|()| Next::NextString)?
+            }
         })
     }
 }
@@ -205,6 +228,7 @@ impl Job for SweepJob {
     fn name(&self) -> &'static str {
         match self.step {
             Step::Reclaim(_) => "the sweep of a flushed database",
+            Step::Page => "the move of a long string into pages",
             _ => "the sweep of a deleted collection",
         }
     }
@@ -221,8 +245,15 @@ impl Job for SweepJob {
         self.next = self.run_step(shards);
     }
 
+    fn lend(&mut self) -> Option<LentWork> {
+        let key = matches!(self.step, Step::Page).then(|| self.key().to_vec())?;
+        Some(Box::new(move |view| _ = view.page_string(view.key(&key))))
+    }
+
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let next = match (self.next, outcome, self.step) {
+            // After a failure, the next read from disk requests it again.
+            (.., Step::Page) => Next::NextString,
             (Ok(next @ Next::Nothing), ..) | (Ok(next), Ok(()), _) => next,
             // The slot may have left this node.
             (.., Step::Delete(id, _)) => Next::Later(Step::Check(id)),

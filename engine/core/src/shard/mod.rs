@@ -94,6 +94,8 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     budget: WorkBudget,
     pub(crate) owners: Rc<Owners>,
+    /// The last long string that had to be loaded for a small part. The sweep moves it into pages.
+    pub(crate) string_to_page: Option<Vec<u8>>,
     large_keys: Rc<RefCell<LargeKeys>>,
     pub(crate) absences: Rc<Absences>,
     pauses: durability::Pauses,
@@ -196,6 +198,7 @@ impl Shard {
             longest_value,
             budget,
             owners: Rc::default(),
+            string_to_page: None,
             large_keys: Rc::default(),
             absences: Rc::default(),
             flush: flush::FlushState::default(),

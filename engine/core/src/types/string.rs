@@ -1,5 +1,6 @@
-//! Strings. One that is longer than 32 KiB is stored in pages from its first partial
-//! change on, so that a small read or change costs the same at any length.
+//! Strings. One that is longer than 32 KiB is stored in pages from its first partial change on, so that a
+//! small read or change costs the same at any length. A standalone node also converts a very long one in
+//! the background if it had to be loaded from disk for a small part.
 //!
 //! ```text
 //!   metadata | length, 8 |        key | chunk number, 4 |        value | CHUNK_BYTES of the string |
@@ -15,24 +16,30 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::Record;
 use polonius_the_crab::{polonius, polonius_return, polonius_try};
 use smallvec::SmallVec;
 
+use super::btree::Collection;
 use super::btree::node::intact;
 use super::btree::open::{Mode, with_collection};
 use super::btree::pager::PageSource;
-use super::btree::{Collection, Direction};
 use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Halt, Result};
-use crate::root::Kind;
+use crate::root::{Kind, Paging};
+use crate::shard::view::Joined;
 use crate::shard::view::suspension::STEP_WORK;
 use crate::shard::{Key, View, parse_integer};
 
 /// A partial change leaves a string in one record if it is no longer than this fraction of a time slice.
 /// Tests that shorten the slice thus page short strings too.
 const WHOLE_DIVISOR: usize = STEP_WORK / (32 << 10);
+/// The same for a partial read from disk. A shorter record loads faster than a root, a leaf and a chunk.
+const WHOLE_ON_DISK_DIVISOR: usize = STEP_WORK / (256 << 10);
+/// The bytes of chunks in memory that are read in a nanosecond.
+const READ_BYTES_PER_WORK: usize = 16;
 /// With its key and its headers, a page stays below 8 KiB.
 const CHUNK_BYTES: usize = 8_000;
 const CHUNKS: usize = 0;
@@ -43,6 +50,11 @@ static ZEROS: [u8; CHUNK_BYTES] = [0; _];
 #[inline]
 pub(crate) fn is_paged_string(record: &Record<'_>) -> bool {
     record.value_type == ValueType::Collection && Kind::of(record.value) == Some(Kind::String)
+}
+
+/// Returns true for a whole string that [`View::page_string`] would move into pages.
+pub(crate) fn may_be_paged(record: &Record<'_>) -> bool {
+    record.value_type == ValueType::String && record.value.len() > CHUNK_BYTES
 }
 
 fn chunk_key(number: usize) -> [u8; 4] {
@@ -111,13 +123,14 @@ impl<'v, 's> StringValue<'v, 's> {
 
     /// Appends the existing bytes of `range` to `out`.
     pub(crate) fn copy_to(&mut self, range: Range<usize>, out: &mut Vec<u8>) -> Result<()> {
-        if let Self::Paged { chunks, len } = self {
-            let count = range.end.min(*len).saturating_sub(range.start);
-            charge_copy(chunks.source, count)?;
-            out.reserve(count + "\r\n".len());
+        let mut count = range.end.min(self.len()).saturating_sub(range.start);
+        if matches!(self, Self::Paged { .. }) {
+            working_memory::charge(MemoryUse::Scratch, count);
         }
         self.visit(range, |bytes| {
+            out.reserve(count + "\r\n".len());
             out.extend_from_slice(bytes);
+            count -= bytes.len();
             true
         })
     }
@@ -140,8 +153,9 @@ fn visit_chunks(
         let chunk = chunks.get(CHUNKS, &chunk_key(numbers.start))?;
         return intact(chunk.and_then(visit_chunk)).map(drop);
     }
+    chunks.source.charge(range.len() / READ_BYTES_PER_WORK)?;
     let (ranks, mut wants_more) = (numbers.start as u64..numbers.end as u64, Some(true));
-    chunks.visit(CHUNKS, ranks, Direction::Forward, |_, chunk| {
+    chunks.visit_charged(CHUNKS, ranks, |_, chunk| {
         wants_more = visit_chunk(chunk);
         wants_more == Some(true)
     })?;
@@ -280,18 +294,35 @@ impl View {
 
     #[cold]
     fn join_pages(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        let mut joined = std::mem::take(&mut self.joined);
-        joined.clear();
-        self.read_pages(key, |value| value.copy_to(0..usize::MAX, &mut joined))?;
-        let Some(Record { version, expires_at, .. }) = self.peek(key)? else { return Ok(None) };
-        self.joined = joined;
-        Ok(Some(Record { value: &self.joined, value_type: ValueType::String, version, expires_at }))
+        let is_stored = !self.has_written(key);
+        let Some(root @ Record { version, expires_at, .. }) = self.peek(key)? else {
+            return Ok(None);
+        };
+        let source = Paging::of(root).filter(|_| is_stored).map(|it| (it.id, version));
+        if source.is_some() && source == self.joined.source {
+            self.budget().add(self.joined.bytes.len());
+        } else {
+            let mut bytes = Vec::new();
+            self.joined = Joined::default();
+            self.read_pages(key, |value| value.copy_to(0..usize::MAX, &mut bytes))?;
+            self.joined = Joined { bytes: bytes.into(), source };
+        }
+        let value = &self.joined.bytes;
+        self.on_long_value(value.len());
+        Ok(Some(Record { value, value_type: ValueType::String, version, expires_at }))
+    }
+
+    /// Returns a copy of a string in pages, which all readers of one event loop iteration share. Fails with
+    /// [`Error::WrongType`] for another collection.
+    pub(crate) fn share_pages(&mut self, key: Key<'_>) -> Result<Bytes> {
+        self.join_pages(key)?;
+        Ok(self.joined.bytes.clone())
     }
 
     /// Returns again the value that [`View::read`] has just found, without counting an access.
     pub(crate) fn reread(&mut self, key: Key<'_>) -> Result<&[u8]> {
         if self.peek(key)?.as_ref().is_some_and(is_paged_string) {
-            return Ok(&self.joined);
+            return Ok(&self.joined.bytes);
         }
         Ok(self.peek(key)?.map_or(&[], |record| record.value))
     }
@@ -332,6 +363,42 @@ impl View {
         self.edit_string(key, |value, _| read(value))
     }
 
+    /// Like [`View::read_part`], for about `len` bytes. If that has to load a much longer record, the sweep
+    /// moves it into pages.
+    #[inline]
+    pub(crate) fn read_bytes<T, E: From<Halt>>(
+        &mut self,
+        key: Key<'_>,
+        len: usize,
+        read: impl FnOnce(&mut StringValue<'_, '_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let result = self.read_part(key, read);
+        if result.is_err() {
+            self.request_paging(key, len);
+        }
+        result
+    }
+
+    #[cold]
+    fn request_paging(&mut self, key: Key<'_>, len: usize) {
+        let bytes_max = (self.slice.step_work / WHOLE_ON_DISK_DIVISOR).max(len.saturating_mul(8));
+        if !self.is_in_overlay(key) {
+            let shard = &mut self.store().shard;
+            if shard.is_on_disk(key)
+                && shard.store_mut().bytes_on_disk(key.token, key.bytes) > bytes_max
+            {
+                shard.string_to_page = Some(key.bytes.to_vec());
+            }
+        }
+    }
+
+    /// Moves a whole string into pages. Clients see no change, except for its version.
+    pub(crate) fn page_string(&mut self, key: Key<'_>) -> Result<()> {
+        let Some(record) = self.peek(key)?.filter(may_be_paged) else { return Ok(()) };
+        let (len, expires_at) = (record.value.len(), record.expires_at);
+        self.move_into_pages(key, Mode::Convert, len, expires_at, &StringChange::default())
+    }
+
     /// Like [`View::read_part`], and applies the change that `edit` describes. The expiry stays. The cost is
     /// that of the change, except that a whole string is copied when it moves into pages.
     #[inline]
@@ -364,7 +431,7 @@ impl View {
             Some(len)
                 if is_partial && len.max(old_len) > whole_bytes_max && self.may_page_strings() =>
             {
-                self.move_into_pages(key, old_len, expires_at, &change)?;
+                self.move_into_pages(key, Mode::Replace, old_len, expires_at, &change)?;
             }
             Some(len) => self.overwrite(key, len, &change.parts)?,
         }
@@ -376,6 +443,7 @@ impl View {
     fn move_into_pages(
         &mut self,
         key: Key<'_>,
+        mode: Mode,
         len: usize,
         expires_at: Option<WallTime>,
         change: &StringChange<'_>,
@@ -387,7 +455,7 @@ impl View {
         let mut value = Vec::with_capacity(len.next_multiple_of(CHUNK_BYTES));
         value.extend_from_slice(self.peek(key)?.map_or(&[], |it| it.value));
         value.resize(len.next_multiple_of(CHUNK_BYTES), 0);
-        with_collection(self, key, Kind::String, Mode::Replace, |chunks| {
+        with_collection(self, key, Kind::String, mode, |chunks| {
             chunks.set_expiry(expires_at);
             extend(chunks, len, value.chunks(CHUNK_BYTES))?;
             drop(value);

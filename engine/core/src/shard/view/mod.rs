@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use bytes::Bytes;
 use gridkv_cluster::{ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
 use gridkv_storage::{Durability, Stats, Storage};
 use rkyv::util::AlignedVec;
@@ -36,6 +37,7 @@ use super::{Key, Role, Shard, ShardOptions, Store};
 use crate::account::WorkBudget;
 use crate::error::{Error, Halt, Result, Wait, try_map_all};
 use crate::pubsub::changed::ChangedKeys;
+use crate::root::Id;
 use crate::wait::Completed;
 
 #[expect(clippy::large_enum_variant, reason = "the large one is on the path of every request")]
@@ -98,6 +100,14 @@ pub(crate) struct TaskPool {
     pub(crate) spare: Vec<Box<View>>,
 }
 
+/// A copy of the last string in pages that was read as a whole, until the next event loop iteration.
+#[derive(Default)]
+pub(crate) struct Joined {
+    pub(crate) bytes: Bytes,
+    /// The pages and the version of its root, unless that is not committed.
+    pub(crate) source: Option<(Id, Version)>,
+}
+
 /// The keys of one shard, as a closure sees them. Not `Send`: it stays on its core.
 pub struct View {
     source: Source,
@@ -122,8 +132,7 @@ pub struct View {
     scratch: Vec<u8>,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     pub(crate) aligned: AlignedVec,
-    /// A copy of the last string in pages that was read as a whole, until the next event loop iteration.
-    pub(crate) joined: Vec<u8>,
+    pub(crate) joined: Joined,
 }
 
 impl std::fmt::Debug for View {
@@ -173,7 +182,7 @@ impl View {
             spare_writes: WriteSet::default(),
             scratch: Vec::new(),
             aligned: AlignedVec::new(),
-            joined: Vec::new(),
+            joined: Joined::default(),
         }
     }
 

@@ -11,7 +11,7 @@ use super::View;
 use super::task_reads::Usage;
 use crate::coroutine::checkpoint_for;
 use crate::error::{Result, try_map_all};
-use crate::root::{Id, PageKey};
+use crate::root::{Id, Owner, PageKey};
 use crate::shard::{Key, Shard};
 
 /// The work of reading a page and using its entries, in the units of the work budget.
@@ -19,6 +19,11 @@ pub(crate) const PAGE_WORK: usize = 8 << 10;
 
 /// The approximate time of finding a lent page, in nanoseconds. A command rarely uses all of its bytes.
 const LENT_PAGE_WORK: usize = 128;
+
+/// A long value counts as consisting of pages of this size.
+const PAGE_BYTES_MAX: usize = 8 << 10;
+/// A new value deletes at most this many pages of each predecessor for each of its own.
+const ORPHANS_PER_NEW_PAGE: u32 = 4;
 
 /// The new value of a hidden record, or its deletion.
 #[derive(Clone, Copy)]
@@ -32,6 +37,10 @@ pub(crate) struct PageWrite<'a> {
 impl<'a> PageWrite<'a> {
     pub(crate) const fn whole(key: PageKey, value: Option<&'a [u8]>) -> Self {
         Self { key, value, edits: None }
+    }
+
+    pub(crate) const fn deletion(key: PageKey) -> Self {
+        Self::whole(key, None)
     }
 }
 
@@ -88,6 +97,56 @@ impl View {
     #[inline]
     pub(crate) fn logs_edits(&self) -> bool {
         self.shard().is_some_and(Shard::has_log) && !self.is_in_batch() && !self.is_dry_run()
+    }
+
+    /// Returns the deletions of the pages and owners of earlier values of `key`, whose IDs have one of these
+    /// `serials`. They must be committed with the new value, in time linear in its `page_count`.
+    ///
+    /// The sweep takes turns with the other writes of `key`, so it would fall behind a client that keeps
+    /// rebuilding a large value, and the orphans would displace live keys. A replica does not count orphans
+    /// against its limit, and leaves them to the sweep.
+    #[cold]
+    pub(crate) fn predecessor_deletions(
+        &mut self,
+        key: Key<'_>,
+        serials: impl IntoIterator<Item = u32>,
+        page_count: u32,
+    ) -> Result<Vec<PageWrite<'static>>> {
+        let mut deletions = Vec::new();
+        if self.leader_slot().is_some() {
+            return Ok(deletions);
+        }
+        for id in serials.into_iter().map(|serial| Id { token: key.token.0, serial }) {
+            if let Some(owner) = self.peek_page(&id.owner_key())?.and_then(Owner::decode)
+                && owner.root_key == key.bytes
+                && owner.page_count / ORPHANS_PER_NEW_PAGE <= page_count
+            {
+                gridkv_cluster::probe!(true, "a new value deletes the pages of its predecessor");
+                let keys = id.keys(0..owner.page_count, owner.page_count);
+                deletions.extend(keys.map(PageWrite::deletion));
+            }
+        }
+        Ok(deletions)
+    }
+
+    /// Like [`Self::apply`], for a long value. In memory it takes the place of the pages that it replaces.
+    #[cold]
+    pub(super) fn write_long(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        let (key, len) =
+            (Key { bytes: mutation.key, token }, mutation.value.map_or(0, <[u8]>::len));
+        self.on_long_value(len);
+        if self.has_log() || self.is_dry_run() || self.leader_slot().is_some() {
+            return self.apply(token, mutation);
+        }
+        // This also locks the key, and with it the pages.
+        let replaces = self.contains(key)?;
+        let page_count = u32::try_from(len / PAGE_BYTES_MAX).unwrap_or(u32::MAX);
+        let deletions = self.predecessor_deletions(key, 0..2, page_count)?;
+        if deletions.is_empty() {
+            return self.apply(token, mutation);
+        }
+        let root = RootWrite { token, mutation, edits: None };
+        self.write_pages(&deletions, &[], Some(root)).map(|()| replaces)
     }
 
     /// Writes or deletes hidden records and a root, either all or none. `lent` must be empty unless

@@ -104,6 +104,14 @@ impl View {
         self.protocol_version() >= VERSION_PAGED_STRINGS
     }
 
+    /// Returns true if the stores of the node are on disk.
+    pub(super) const fn has_log(&self) -> bool {
+        match &self.source {
+            Source::Store(store) => store.shard.has_log,
+            Source::Copies(copies) => copies.has_log,
+        }
+    }
+
     const fn protocol_version(&self) -> u16 {
         match &self.source {
             Source::Store(store) => store.shard.protocol_version,
@@ -263,7 +271,9 @@ impl View {
             Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
         self.budget.add(value.len());
         self.check_sizes(key, value)?;
-        self.on_long_value(value.len());
+        if value.len() > SMALL_VALUE_BYTES {
+            return self.write_long(key.token, mutation);
+        }
         self.apply(key.token, mutation)
     }
 

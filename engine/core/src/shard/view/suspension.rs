@@ -78,6 +78,7 @@ pub(crate) struct Copies {
     pub(crate) may_wait: bool,
     /// A token of the shard on which the task has started, and the state of that shard at the time.
     pub(super) home: Token,
+    pub(super) has_log: bool,
     pub(super) now: WallTime,
     pub(super) flushed_at: Timestamp,
     pub(super) protocol_version: u16,
@@ -102,6 +103,7 @@ impl View {
             isolation,
             may_wait: shard.has_log || matches!(isolation, Isolation::Locks | Isolation::Remote(_)),
             home: shard.range.first(),
+            has_log: shard.has_log,
             now: shard.now,
             flushed_at: shard.flushed_at,
             protocol_version: shard.protocol_version,

@@ -10,7 +10,6 @@ use gridkv_cluster::{Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use super::Collection;
-use super::orphans::predecessor_records;
 use super::pager::{PageSource, Pager};
 use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
@@ -46,6 +45,8 @@ pub(crate) enum Mode {
     /// An update that keeps the [content version](crate::root::content_version).
     Maintain,
     Replace,
+    /// Like `Replace`, for another form of the same value. It keeps the content version.
+    Convert,
 }
 
 /// Fails for a sorted set whose trees an import is still building.
@@ -61,6 +62,10 @@ impl PageSource for View {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         self.charge_work(PAGE_WORK)?;
         self.peek_page(key)
+    }
+
+    fn peek_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
+        Self::peek_page(self, key)
     }
 
     fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
@@ -200,12 +205,14 @@ pub(crate) fn with_collection<T, E: From<Halt>>(
         let mut collection = open_collection(view, key, kind, mode, &mut buffers.pager)?;
         let result = work(&mut collection)?;
         let expires_at = collection.expires_at;
-        let must_write = mode == Mode::Replace
+        let must_write = matches!(mode, Mode::Replace | Mode::Convert)
             || (matches!(mode, Mode::Update | Mode::Build | Mode::Maintain)
                 && buffers.pager.is_changed);
         if must_write {
-            let content_version =
-                if mode == Mode::Maintain { view.version_to_maintain(key)? } else { None };
+            let content_version = match mode {
+                Mode::Maintain | Mode::Convert => view.version_to_maintain(key)?,
+                _ => None,
+            };
             write_collection(view, key, kind, expires_at, content_version, &mut buffers)?;
             view.on_final_write();
         }
@@ -233,7 +240,7 @@ fn open_collection<'a>(
         Mode::Read => view.read_any(key)?,
         Mode::Peek | Mode::Update | Mode::Build | Mode::Maintain => view.peek(key)?,
         // The read also keeps this from becoming a plain write in a cluster.
-        Mode::Replace => view.contains(key).map(|_| None)?,
+        Mode::Replace | Mode::Convert => view.contains(key).map(|_| None)?,
     };
     if let Some(root) = root
         && (root.value_type != ValueType::Collection
@@ -274,7 +281,10 @@ fn write_collection(
     let mut orphans = Vec::new();
     if has_pages && pager.stored_page_count == 0 {
         assign_id(view, key, &mut pager.paging)?;
-        orphans = predecessor_records(view, key, &pager.paging)?;
+        // Successive values alternate between two adjacent IDs.
+        let Paging { id: Id { serial, .. }, page_count, .. } = pager.paging;
+        let serials = [serial.checked_sub(1), serial.checked_add(1)].into_iter().flatten();
+        orphans = view.predecessor_deletions(key, serials, page_count)?;
     }
     let parts = pager.encode_root(kind, root);
     if content_version.is_some() {
@@ -307,11 +317,11 @@ fn write_collection(
     let (mut pages, mut lent) = (SmallVec::new(), SmallVec::new());
     if !orphans.is_empty() {
         // A commit that is applied in steps must free their memory first.
-        pages.extend(orphans.into_iter().map(|key| PageWrite::whole(key, None)));
+        pages.extend(orphans);
     }
     pager.take_changes(&mut pages, &mut lent);
     if bytes == 0 && !has_trunks {
-        pages.push(PageWrite::whole(id.owner_key(), None));
+        pages.push(PageWrite::deletion(id.owner_key()));
     } else if has_grown || view.leader_slot().is_some() {
         // A cluster flushes by version, and no page may outlast its owner.
         Owner { root_key: key.bytes, page_count }.encode(owner);

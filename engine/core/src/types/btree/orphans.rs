@@ -6,9 +6,8 @@ use gridkv_cluster::{Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
 use super::open::maintain_collection;
-use super::pager::PageSource as _;
 use crate::error::{Result, Wait};
-use crate::root::{Id, Kind, Owner, PageKey, Paging, has_detached, key_expiry};
+use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
 use crate::shard::view::pages::PageWrite;
 use crate::shard::{Key, Role, Store, View};
 
@@ -16,8 +15,6 @@ use crate::shard::{Key, Role, Store, View};
 const STEP_PAGE_COUNT: u32 = 256;
 /// The number of index slots that one step searches for owner records.
 const STEP_SLOT_COUNT: usize = 2_048;
-/// A command deletes at most this many orphans per ID for each page that it creates.
-const ORPHANS_PER_NEW_PAGE: u32 = 4;
 
 /// The progress of a deletion. It is not stored, because a full disk accepts only deletions.
 #[derive(Clone, Copy, Default)]
@@ -77,36 +74,6 @@ pub(crate) fn try_resolve(store: &mut Store, id: Id) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the keys of the pages and owners of earlier values of `key`, which gets the `new` pages instead.
-/// The caller deletes them in the same commit. The cost is linear in the number of new pages.
-///
-/// The sweep takes turns with the other writes of `key`, so it would fall behind a client that keeps
-/// rebuilding a large value, and the orphans would displace live keys. A replica does not count orphans
-/// against its limit, and leaves them to the sweep.
-#[cold]
-pub(super) fn predecessor_records(
-    view: &mut View,
-    key: Key<'_>,
-    new: &Paging,
-) -> Result<Vec<PageKey>> {
-    let mut keys = Vec::new();
-    if view.leader_slot().is_some() {
-        return Ok(keys);
-    }
-    // Successive values alternate between two adjacent IDs.
-    let serials = [new.id.serial.checked_sub(1), new.id.serial.checked_add(1)];
-    for id in serials.into_iter().flatten().map(|serial| Id { serial, ..new.id }) {
-        if let Some(owner) = view.read_page(&id.owner_key())?.and_then(Owner::decode)
-            && owner.root_key == key.bytes
-            && owner.page_count / ORPHANS_PER_NEW_PAGE <= new.page_count
-        {
-            gridkv_cluster::probe!(true, "a new value deletes the pages of its predecessor");
-            keys.extend((0..owner.page_count).map(|it| id.page_key(it)).chain([id.owner_key()]));
-        }
-    }
-    Ok(keys)
-}
-
 /// Deletes some pages of `id`, and finally its owner. Of a live collection, frees detached pages.
 ///
 /// This must run as a write of `key`. It then waits for a transaction that has copied the root,
@@ -148,7 +115,7 @@ pub(crate) fn delete_orphans(
     }
     let next_page = first.saturating_add(STEP_PAGE_COUNT).min(page_count);
     let is_last = next_page == page_count;
-    let keys = (first..next_page).map(|it| id.page_key(it)).chain(is_last.then_some(owner_key));
-    view.write_pages(&keys.map(|key| PageWrite::whole(key, None)).collect::<Vec<_>>(), &[], None)?;
+    let deletions = id.keys(first..next_page, page_count).map(PageWrite::deletion);
+    view.write_pages(&deletions.collect::<Vec<_>>(), &[], None)?;
     Ok(if is_last { Deletion::Complete } else { Deletion::Partial(Cursor { version, next_page }) })
 }

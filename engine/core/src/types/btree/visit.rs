@@ -36,7 +36,8 @@ struct Visit<'v> {
     direction: Direction,
     /// `None` only loads the nodes.
     visitor: Option<Visitor<'v>>,
-
+    /// True if the caller has accounted for the overflow pages of values. They are then read in place.
+    are_values_charged: bool,
     is_done: bool,
 }
 
@@ -53,9 +54,31 @@ impl Collection<'_> {
         direction: Direction,
         visitor: Option<Visitor<'_>>,
     ) -> Result<()> {
-        let mut visit = Visit { direction, visitor, is_done: false };
+        self.run(
+            tree,
+            range,
+            Visit { direction, visitor, are_values_charged: false, is_done: false },
+        )
+    }
+
+    /// Like [`Collection::visit`], forward, for a caller that has accounted for the work of all values.
+    pub(crate) fn visit_charged(
+        &mut self,
+        tree: usize,
+        range: Range<u64>,
+        mut visitor: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<()> {
+        let (direction, visitor) = (Direction::Forward, Some(&mut visitor as Visitor<'_>));
+        self.run(
+            tree,
+            &range,
+            Visit { direction, visitor, are_values_charged: true, is_done: false },
+        )
+    }
+
+    fn run(&mut self, tree: usize, range: &Range<u64>, mut visit: Visit<'_>) -> Result<()> {
         let parts = Self::parts(tree);
-        for part in direction.order(0..parts.len()).map(|index| parts[index]) {
+        for part in visit.direction.order(0..parts.len()).map(|index| parts[index]) {
             let range = within(range, self.start_of(part), self.size(part));
             if !range.is_empty() && !visit.is_done {
                 self.visit_node(part, self.size(part), &range, &mut visit)?;
@@ -194,8 +217,16 @@ impl Collection<'_> {
             }
             let Cell { key, value } = self.pager[frame].cell(index)?;
             let has_overflow = key.overflow.is_some() || value.overflow.is_some();
-            let (key, value) =
-                if has_overflow { self.entry((frame, index))? } else { (key.bytes, value.bytes) };
+            let (key, value) = match (key.overflow, value.overflow) {
+                (None, None) => (key.bytes, value.bytes),
+                (None, Some(link)) if visit.are_values_charged => {
+                    match self.pager.peek(self.source, link)? {
+                        Some(value) => (self.pager[frame].cell(index)?.key.bytes, value),
+                        None => self.entry((frame, index))?,
+                    }
+                }
+                _ => self.entry((frame, index))?,
+            };
             visit.is_done = visit.visitor.as_mut().is_some_and(|visitor| !visitor(key, value));
             if has_overflow {
                 self.pager.release_from(first_unused);

@@ -58,6 +58,11 @@ pub(crate) trait PageSource {
     /// Returns the value of a page. After [`Halt::Wait`](crate::error::Halt::Wait), further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
 
+    /// Like [`PageSource::read_page`], for a caller that accounts for the work itself.
+    fn peek_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
+        self.read_page(key)
+    }
+
     /// Returns a page and its token if the store lends it, which spares [`PageSource::read_page`] and a copy.
     fn lend_page(&mut self, _key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
         None
@@ -404,6 +409,21 @@ impl Pager {
             return Ok(index);
         }
         self.load_copy(source, &key, link)
+    }
+
+    /// Returns an overflow page without copying it, or `None` if it must be [loaded](Pager::load).
+    pub(super) fn peek<'s>(
+        &mut self,
+        source: &'s mut dyn PageSource,
+        link: Link,
+    ) -> Result<Option<&'s [u8]>> {
+        if link.number >= self.stored_page_count || self.find_frame(link.number).is_some() {
+            return Ok(None);
+        }
+        let page = source.peek_page(&Id::sibling_key(self.first_key, link.number))?;
+        self.loaded_bytes += link.size as usize;
+        let bytes = page.and_then(|it| it.strip_suffix(&link.stamp.to_le_bytes()));
+        Ok(bytes.filter(|it| it.len() == link.size as usize))
     }
 
     fn load_copy(
