@@ -7,6 +7,7 @@ use super::legacy;
 use super::message::{HeadState, Records};
 use crate::model::archive::{self, List, Nested, Packed};
 use crate::model::delta::{self, VALUE_BYTES_MIN};
+use crate::model::edits::Edits;
 use crate::model::mutation::Mutation;
 use crate::wire::frame::BODY_BYTES_MAX;
 
@@ -64,16 +65,19 @@ impl ChangesWriter {
         self.are_deltas.clear();
     }
 
-    /// Adds a record, as a delta if there is a `base` that is similar enough.
-    pub(super) fn push(&mut self, record: &Mutation<'_>, base: Option<Mutation<'_>>) {
-        let is_delta = base.zip(record.value).is_some_and(|(base, new)| {
+    /// Adds a record, as a delta if it results from short edits of a stored base.
+    pub(super) fn push(&mut self, record: &Mutation<'_>, base: Option<(Mutation<'_>, &Edits)>) {
+        let is_delta = base.zip(record.value).is_some_and(|((base, edits), new)| {
             // A record that outlives its base could not be recovered.
             let lasts =
                 base.expires_at.is_none_or(|at| record.expires_at.is_some_and(|it| it <= at));
             let is_base =
                 lasts && base.version < record.version && base.value_type == record.value_type;
-            let old = base.value.filter(|_| is_base);
-            old.is_some_and(|old| delta::diff(base.version, old, new, &mut self.delta))
+            let old = base.value.filter(|_| is_base && edits.body().len() <= new.len() / 2);
+            // Replicas cannot notice wrong edits, so the leader does not rely on the command's record of them.
+            let is_valid = old.is_some_and(|old| edits.produce(old, new, &mut self.delta));
+            delta::encode(base.version, edits, &mut self.delta);
+            is_valid
         });
         let value = if is_delta { Some(&self.delta[..]) } else { record.value };
         Mutation { value, ..*record }.pack(&mut self.records);
@@ -183,6 +187,22 @@ mod tests {
         Mutation::new(b"key", value, version).with_expiry(expires_at.map(WallTime::from_millis))
     }
 
+    fn edits(old: Option<&[u8]>, new: Option<&[u8]>) -> Edits {
+        let mut edits = Edits::default();
+        edits.set_ranges(old.unwrap().len(), new.unwrap(), &[]);
+        edits
+    }
+
+    #[test]
+    fn d1_delta_needs_the_base_of_its_edits() {
+        let [old, other, new] = [&[7; 1_000][..], &[8; 1_000], &[7; 1_001]].map(Some);
+        for (stored, is_delta) in [(old, true), (other, false)] {
+            let mut writer = ChangesWriter::default();
+            writer.push(&record(5, new, None), Some((record(3, stored, None), &edits(old, new))));
+            assert_eq!(writer.changes().is_some(), is_delta);
+        }
+    }
+
     #[test]
     fn d1_delta_never_outlives_its_base() {
         let value = Some(&[7; 1_000][..]);
@@ -194,7 +214,8 @@ mod tests {
             (Some(8), None, false),
         ] {
             let mut writer = ChangesWriter::default();
-            writer.push(&record(5, value, new), Some(record(3, value, old)));
+            writer
+                .push(&record(5, value, new), Some((record(3, value, old), &edits(value, value))));
             assert_eq!(writer.changes().is_some(), is_delta, "from {old:?} to {new:?}");
         }
     }
@@ -203,9 +224,9 @@ mod tests {
     fn d2_logged_delta_needs_its_base() {
         let (old, new) = (Some(&[7; 1_000][..]), Some(&[7; 1_001][..]));
         let (mut writer, written) = (ChangesWriter::default(), record(5, new, Some(9)));
-        writer.push(&written, Some(record(3, old, Some(9))));
+        writer.push(&written, Some((record(3, old, Some(9)), &edits(old, new))));
         let change = writer.changes().unwrap().deltas().next().unwrap();
-        assert!(ChangesWriter::may_be_delta(&written) && change.value.unwrap().len() < 20);
+        assert!(ChangesWriter::may_be_delta(&written) && change.value.unwrap().len() <= 20);
         for (stored, expected) in [
             (Some(record(3, old, Some(9))), Some(written)),
             (Some(written), Some(written)),

@@ -21,8 +21,6 @@
 
 use std::ops::Range;
 
-use super::delta::common_prefix;
-
 /// Offsets and lengths must not exceed this.
 pub const OFFSET_MAX: usize = u16::MAX as usize;
 /// The bytes before the offsets of a slotted page.
@@ -34,6 +32,7 @@ const WORD: u8 = 2;
 const TAIL: u8 = 3;
 const SPLICE: u8 = 4;
 const PART: u8 = 5;
+const REPLACE_HEADER_BYTES: usize = 7;
 
 /// Encodes the low 16 bits of a number.
 #[inline(always)]
@@ -158,6 +157,51 @@ impl Edits {
         }
     }
 
+    /// Starts over with a base of `old_len` bytes, which has been padded with zeros or truncated to the
+    /// length of `new`, and then `changed` in some ranges. Leaves no base if the offsets would be too large.
+    pub fn set_ranges(&mut self, old_len: usize, new: &[u8], changed: &[Range<usize>]) {
+        self.clear();
+        if Self::bytes_max(old_len, new.len(), changed).is_none() {
+            return;
+        }
+        self.start();
+        let common = old_len.min(new.len());
+        if old_len != new.len() {
+            self.replace(common..old_len, &new[common..]);
+        }
+        let ranges = changed.iter().map(|it| it.start..it.end.min(common));
+        ranges.filter(|it| !it.is_empty()).for_each(|it| self.replace(it.clone(), &new[it]));
+    }
+
+    /// Starts over with the base `old`, for a value whose structure is unknown. Takes linear time, and finds
+    /// no bytes that have moved. Leaves no base if the offsets would be too large.
+    pub fn set_opaque(&mut self, old: &[u8], new: &[u8]) {
+        self.clear();
+        if old.len().max(new.len()) <= OFFSET_MAX {
+            self.start();
+            self.replace_changed(0, old, new);
+        }
+    }
+
+    /// Returns an upper bound on the body after [`Edits::set_ranges`], or `None` if that leaves no base.
+    #[must_use]
+    pub fn bytes_max(old_len: usize, new_len: usize, changed: &[Range<usize>]) -> Option<usize> {
+        let is_unchanged = old_len == new_len && changed.is_empty();
+        let lens = changed.iter().map(Range::len).chain([new_len.saturating_sub(old_len)]);
+        (is_unchanged || old_len.max(new_len) <= OFFSET_MAX)
+            .then(|| TAG.len() + lens.map(|len| REPLACE_HEADER_BYTES + len).sum::<usize>())
+    }
+
+    /// Returns true if the edits turn `base` into `value`. Uses `scratch` for a copy.
+    #[must_use]
+    pub fn produce(&self, base: &[u8], value: &[u8], scratch: &mut Vec<u8>) -> bool {
+        if !self.has_operations() {
+            return self.has_base() && base == value;
+        }
+        base.clone_into(scratch);
+        self.apply(scratch).is_some() && scratch == value
+    }
+
     /// Records that eight bytes are overwritten.
     #[inline]
     pub fn set_word(&mut self, at: usize, [a, b, c, d, e, f, g, h]: [u8; 8]) {
@@ -256,6 +300,21 @@ pub(super) fn apply(mut operations: &[u8], value: &mut Vec<u8>) -> Option<()> {
         };
     }
     Some(())
+}
+
+/// Returns the number of equal bytes at the start.
+#[inline]
+fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    let blocks = a.as_chunks::<32>().0.iter().zip(b.as_chunks::<32>().0);
+    let mut len = 32 * blocks.take_while(|(a, b)| a == b).count();
+    for (a, b) in a[len..].as_chunks::<8>().0.iter().zip(b[len..].as_chunks::<8>().0) {
+        let difference = u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b);
+        len += difference.trailing_zeros() as usize / 8;
+        if difference != 0 {
+            return len;
+        }
+    }
+    len + a[len..].iter().zip(&b[len..]).take_while(|(a, b)| a == b).count()
 }
 
 fn replace(value: &mut Vec<u8>, range: Range<usize>, new: &[u8]) -> Option<()> {

@@ -74,6 +74,9 @@ pub const VERSION_MISSED: u16 = 27;
 /// The first version in which collections have content versions, and a watch names the tombstone of its key.
 pub const VERSION_WATCHES: u16 = 27;
 
+/// The first version in which a delta consists of [edits](crate::model::edits).
+pub const VERSION_EDITS: u16 = 27;
+
 /// The first version in which a string can have pages.
 pub const VERSION_PAGED_STRINGS: u16 = 27;
 

@@ -302,6 +302,11 @@ fn expiries_offset(root: &[u8]) -> Option<usize> {
     (meta.len() == 16).then_some(meta.start)
 }
 
+/// Returns true if the bytes of a root include the expiry of its key.
+pub(crate) fn has_key_expiry(root: &[u8]) -> bool {
+    expiries_offset(root).is_some()
+}
+
 /// Returns the expiry of the key of any collection, given that of its root record.
 pub(crate) fn key_expiry(root: &[u8], record_expiry: Option<WallTime>) -> Option<WallTime> {
     expiries_offset(root).map_or(record_expiry, |at| decode_time(&root[at + 8..]))

@@ -235,7 +235,8 @@ fn write_wal(out: &mut String, log: &LogStats) {
     gauge("wal_sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max));
     let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
     counter("wal_records_total", "Records written for clients.", log.record_count);
-    counter("wal_commits_total", "WAL writes that carried those records.", log.commit_count);
+    counter("wal_deltas_total", "Records that hold only a change of a value.", log.delta_count);
+    counter("wal_commits_total", "WAL writes that carried records of clients.", log.commit_count);
     counter("wal_syncs_total", "WAL writes that were synced.", log.sync_count);
     let help = "Bytes written for clients, padding included.";
     counter("wal_written_bytes_total", help, log.written_bytes);

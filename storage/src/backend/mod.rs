@@ -53,6 +53,7 @@ pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, LossPolicy, Options, Tombstones};
 pub use self::progress::{LogPosition, Step, Ticket};
+pub(crate) use self::record::apply_admitted;
 pub use self::record::{
     Applied, Entry, LentEdit, LentEdits, Patch, Record, SHARED_VALUE_BYTES_MIN,
 };
@@ -137,6 +138,23 @@ pub trait Records {
         _reserve: Reserve,
     ) -> Result<Applied, Error> {
         self.apply(token, mutation, now)
+    }
+
+    /// Like [`Records::repair`], with the [delta](gridkv_cluster::model::delta) from which the value was
+    /// computed. A store that has its base can log that instead of the value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`]; the key is unchanged.
+    fn repair_with_delta(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        _delta: &[u8],
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        self.repair(token, mutation, now, reserve)
     }
 
     /// Modifies the live value of a key in place, preserving its type, and returns the
@@ -315,19 +333,6 @@ pub trait Records {
 
     /// Lets other threads learn that `key` has no value, which the caller has just established.
     fn cache_absence(&mut self, _token: Token, _key: &[u8]) {}
-}
-
-/// Applies the mutations of an admitted batch one by one.
-pub(crate) fn apply_admitted<S: Records + ?Sized>(
-    store: &mut S,
-    mutations: &[(Token, Mutation<'_>)],
-    now: WallTime,
-) {
-    for (token, mutation) in mutations {
-        let applied = store.apply(*token, mutation, now);
-        let has_won = matches!(applied, Ok(Applied::Won { .. }));
-        assert!(has_won, "an admitted write must be applied: {applied:?}");
-    }
 }
 
 /// A store's write-ahead log (WAL), driven by the core. The defaults suit a store without a WAL.

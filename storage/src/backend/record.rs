@@ -5,6 +5,8 @@ use std::ops::Range;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 
+use super::Records;
+
 /// From this length on, in bytes, passing a value by reference is cheaper than copying it.
 pub const SHARED_VALUE_BYTES_MIN: usize = 32 << 10;
 
@@ -107,4 +109,17 @@ pub enum Applied {
     },
     /// The store already has this version or a newer one. Nothing changed.
     Superseded,
+}
+
+/// Applies the mutations of an admitted batch one by one.
+pub(crate) fn apply_admitted<S: Records + ?Sized>(
+    store: &mut S,
+    mutations: &[(Token, Mutation<'_>)],
+    now: WallTime,
+) {
+    for (token, mutation) in mutations {
+        let applied = store.apply(*token, mutation, now);
+        let has_won = matches!(applied, Ok(Applied::Won { .. }));
+        assert!(has_won, "an admitted write must be applied: {applied:?}");
+    }
 }

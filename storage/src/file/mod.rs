@@ -71,6 +71,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
@@ -98,13 +99,13 @@ pub use self::recovery::RecoveryReport;
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{
-    DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options, Record,
-    RemovalCause, Revocable, Stats, Storage, StoreEvent, Tombstones,
+    Applied, DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options,
+    Record, RemovalCause, Reserve, Revocable, Stats, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{DirectDisk, Disk, SharedSpace};
-use crate::memory::MemoryStorage;
+use crate::memory::{MemoryStorage, check_size};
 use crate::registry::OpenError;
 
 /// Maximum number of records read for one step of a scan.
@@ -150,7 +151,7 @@ pub struct FileStorage<D> {
     images: ImageSchedule,
     /// Within a batch, the deltas that are to be attached to the next one.
     delta: DeltaBuilder,
-    spare_delta: Vec<u8>,
+    spare_edits: Edits,
     reads: Reads,
     scan_reads: ScanReads,
     compaction: Compaction,
@@ -283,6 +284,52 @@ impl<D: Disk> FileStorage<D> {
             // The index entry belongs to another key with the same key id.
             _ => Lookup::Absent,
         }
+    }
+
+    /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
+    fn merge(
+        &mut self,
+        token: Token,
+        (mutation, delta): (&Mutation<'_>, Option<&[u8]>),
+        now: WallTime,
+        reserve: Option<Reserve>,
+    ) -> Result<Applied, Error> {
+        self.now = now;
+        check_size(mutation)?;
+        let (key_id, mut meta) = self.locate(token, mutation.key);
+        if self.tombstones == Tombstones::Drop
+            && meta.is_some_and(|meta| is_expired(meta.expires_at, now))
+        {
+            self.cache.remove_record(token, mutation.key);
+            self.expire(key_id);
+            meta = self.index.find(key_id);
+        }
+        let newest = meta.map_or(self.floor, |meta| meta.version);
+        // A corrupt record is accepted again with the same version.
+        let is_corrupt =
+            || meta.is_some_and(|meta| self.damaged_locations.contains(&meta.location));
+        if mutation.version < newest || (mutation.version == newest && !is_corrupt()) {
+            return Ok(Applied::Superseded);
+        }
+        if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
+            self.reserve_memory(&[key_id], 0, now)?;
+        }
+        if meta.is_some() && mutation.value.is_some() {
+            self.evictor.record_access(token, now);
+        }
+        let priority = self.priority_of(token, mutation, meta, reserve);
+        let previous = match delta.zip(meta) {
+            Some((delta, old))
+                if self.apply_delta((token, key_id), &old, mutation, delta, priority)? =>
+            {
+                meta
+            }
+            _ => self.apply_newer(key_id, mutation, token, now, priority)?,
+        };
+        if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
+            self.reclaim_memory(0, now);
+        }
+        Ok(Applied::Won { replaced: previous.is_some_and(|it| it.is_live(now)) })
     }
 
     /// Appends a mutation that has passed the version check, and updates the cache and the index.

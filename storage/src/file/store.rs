@@ -25,7 +25,6 @@ use crate::backend::{
     Step, Ticket, Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk, parse_file_name};
-use crate::memory::check_size;
 
 /// The number of keys whose cache entries a scan prefetches together.
 const PREFETCH_COUNT: usize = 32;
@@ -46,50 +45,6 @@ impl<D: Disk> FileStorage<D> {
         apply(self);
         self.log.set_in_batch(false);
         self.memory_bytes_max = saved_limit;
-    }
-
-    /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
-    fn merge(
-        &mut self,
-        token: Token,
-        mutation: &Mutation<'_>,
-        now: WallTime,
-        reserve: Option<Reserve>,
-    ) -> Result<Applied, Error> {
-        self.now = now;
-        check_size(mutation)?;
-        let (key_id, mut meta) = self.locate(token, mutation.key);
-        if self.tombstones == Tombstones::Drop
-            && meta.is_some_and(|meta| is_expired(meta.expires_at, now))
-        {
-            self.cache.remove_record(token, mutation.key);
-            self.expire(key_id);
-            meta = self.index.find(key_id);
-        }
-        let newest = meta.map_or(self.floor, |meta| meta.version);
-        // A corrupt record is accepted again with the same version.
-        let is_corrupt =
-            || meta.is_some_and(|meta| self.damaged_locations.contains(&meta.location));
-        if mutation.version < newest || (mutation.version == newest && !is_corrupt()) {
-            return Ok(Applied::Superseded);
-        }
-        if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
-            self.reserve_memory(&[key_id], 0, now)?;
-        }
-        if meta.is_some() && mutation.value.is_some() {
-            self.evictor.record_access(token, now);
-        }
-        let priority = self.priority_of(token, mutation, meta, reserve);
-        let base = meta
-            .filter(|it| mutation.version > it.version && !is_expired(mutation.expires_at, now));
-        let previous = match base {
-            Some(old) if self.apply_as_delta((token, key_id), &old, mutation, priority)? => meta,
-            _ => self.apply_newer(key_id, mutation, token, now, priority)?,
-        };
-        if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
-            self.reclaim_memory(0, now);
-        }
-        Ok(Applied::Won { replaced: previous.is_some_and(|it| it.is_live(now)) })
     }
 }
 
@@ -166,7 +121,7 @@ impl<D: Disk> Records for FileStorage<D> {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.merge(token, mutation, now, None)
+        self.merge(token, (mutation, None), now, None)
     }
 
     fn repair(
@@ -176,7 +131,18 @@ impl<D: Disk> Records for FileStorage<D> {
         now: WallTime,
         reserve: Reserve,
     ) -> Result<Applied, Error> {
-        self.merge(token, mutation, now, Some(reserve))
+        self.merge(token, (mutation, None), now, Some(reserve))
+    }
+
+    fn repair_with_delta(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        delta: &[u8],
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        self.merge(token, (mutation, Some(delta)), now, Some(reserve))
     }
 
     fn patch(

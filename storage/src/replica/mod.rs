@@ -51,7 +51,7 @@ use rkyv::util::AlignedVec;
 pub use self::databases::Databases;
 pub use self::expiries::ExpiryObserver;
 use self::flush::{FilteredStore, Flushes};
-use self::heads::{DeltaHeads, Deltas};
+use self::heads::DeltaHeads;
 use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
     Applied, Durability, Error, HeadKey, LogPosition, Observer, Patch, ReadError, Reporting,
@@ -439,14 +439,14 @@ impl<S> ReplicaStore<S> {
     /// Like [`Replicable::put_head`](crate::Replicable::put_head), given the token and the version of
     /// each delta in the head. Before another write replaces its base, the head is logged in full.
     #[inline]
-    pub fn put_head(
+    pub fn put_head<'c>(
         &mut self,
         key: HeadKey,
         head: Option<&[u8]>,
-        deltas: impl Iterator<Item = (Token, Version)>,
+        deltas: impl Iterator<Item = (Token, Mutation<'c>)>,
     ) -> Result<(), Error> {
         self.store.put_head(key, head)?;
-        self.consumers.heads.on_logged(key, head.unwrap_or_default(), deltas.collect());
+        self.consumers.heads.on_logged(key, head.unwrap_or_default(), deltas);
         Ok(())
     }
 
@@ -458,13 +458,7 @@ impl<S> ReplicaStore<S> {
         head: &[u8],
         token_of: impl Fn(&[u8]) -> Option<Token>,
     ) -> Option<Vec<u8>> {
-        let mut deltas = Deltas::new();
-        let whole = heads::expand(&mut *self.store, head.to_vec(), |change| {
-            token_of(change.key).inspect(|token| deltas.push((*token, change.version)))
-        })?;
-        probe!(!deltas.is_empty(), "a head with deltas is recovered");
-        self.consumers.heads.on_logged(key, head, deltas);
-        Some(whole)
+        self.consumers.heads.recover(&mut *self.store, key, head, token_of)
     }
 
     /// Applies a mutation that does not come from a coordinator, like
@@ -502,7 +496,11 @@ impl<S> ReplicaStore<S> {
         reserve: Reserve,
     ) -> Result<(), Error> {
         let mutation = &self.consumers.flushes.mask(mutation);
-        let repair = |it: &mut dyn Storage| it.repair(token, mutation, now, reserve);
+        let delta = self.consumers.heads.delta_of(token, mutation);
+        let repair = |it: &mut dyn Storage| match &delta {
+            Some(delta) => it.repair_with_delta(token, mutation, delta, now, reserve),
+            None => it.repair(token, mutation, now, reserve),
+        };
         self.consumers.write(&mut *self.store, token, mutation, repair).map(drop)
     }
 

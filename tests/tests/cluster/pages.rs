@@ -4,7 +4,7 @@ use gridkv_cluster::wire::VERSION_PAGED_STRINGS;
 use gridkv_tests::checks::strings::{assert_string, check_long_string};
 use gridkv_tests::client::integer;
 use gridkv_tests::cluster::{Cluster, Spec, topology_len};
-use gridkv_tests::pages::{assert_members, fill};
+use gridkv_tests::pages::{assert_members, check_deltas, fill};
 use gridkv_tests::wait_for;
 
 #[test]
@@ -75,6 +75,18 @@ fn long_string_survives_failovers() {
         cluster.wait_until_healthy();
         cluster.wait_until_ready();
     }
+}
+
+/// One of the two members does not lead the slot, and logs a delta only if it has received one.
+#[test]
+#[ignore = "slow"]
+fn replicas_apply_the_edits_of_the_leader() {
+    let mut cluster = Cluster::start_ready(2, &Spec::file());
+    let mut client = cluster.members[0].connect();
+    check_deltas(&mut client, &[], || {
+        let counts = cluster.members.iter_mut().map(|it| it.metric("gridkv_wal_deltas_total"));
+        counts.min().unwrap()
+    });
 }
 
 /// The size of a string in pages includes the unused part of its last one.

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::strings::{assert_string, check_long_string};
-use gridkv_tests::client::{Client, encode_line, items};
+use gridkv_tests::client::{Client, encode_line, items, text};
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::pages::{assert_members, element, fill};
+use gridkv_tests::pages::{assert_members, check_deltas, element, fill};
 use gridkv_tests::server::{ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 use rustix::process::Signal;
@@ -166,6 +166,41 @@ fn change_of_a_large_hash_writes_little() {
     (0..20).for_each(|it| assert_eq!(client.cmd_text(&format!("HINCRBY h new{it} 1")), "1"));
     let bytes = (program.metric("gridkv_wal_written_bytes_total") - before) / 20;
     assert!(bytes <= 16 << 10, "{bytes}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn small_changes_are_deltas() {
+    let (_root, data) = temp_path("data");
+    let node = Node::open(on_disk(SHAPES[1], &data));
+    let delta_count = || node.blocking().log_stats().unwrap().unwrap().delta_count;
+    check_deltas(&mut node.connect(), &node.key_per_shard(), delta_count);
+}
+
+/// The second command reads the pages that the first has edited, and the script's edits are undone.
+#[test]
+fn transaction_holds_and_undoes_edits() {
+    let (_root, data) = temp_path("data");
+    let (program, mut client) = start(&data, "file");
+    fill(&mut client, "RPUSH l", 0..200, 100);
+    // These make the page dirty, so that the store lends it.
+    let (same, wrong) = (element(100, 100), element(0, 100));
+    (0..2).for_each(|_| client.call_ok(&["LSET", "l", "100", &wrong]));
+    let requests: [&[&str]; 4] = [
+        &["LSET", "l", "101", &wrong],
+        &["LINDEX", "l", "101"],
+        &["LSET", "l", "100", &same],
+        &["LSET", "l", "101", &element(101, 100)],
+    ];
+    assert_eq!(text(&client.exec(&requests).unwrap()[1]), wrong);
+    let fails = "redis.call('LSET', 'l', 102, 'undone') return redis.call('INCR', 'l')";
+    let replies = client.exec(&[&["EVAL", fails, "1", "l"], &["LINDEX", "l", "102"]]).unwrap();
+    assert_eq!(text(&replies[1]), element(102, 100));
+    assert_members(&mut client, "LRANGE l 0 -1", 0..200, 100);
+    kill(program);
+
+    let (_program, mut client) = start(&data, "file");
+    assert_members(&mut client, "LRANGE l 0 -1", 0..200, 100);
 }
 
 /// The index has about 1,500 pages, and none is in memory after the restart.

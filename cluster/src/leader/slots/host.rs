@@ -10,6 +10,7 @@ use crate::anti_entropy::{Stalled, TokenRange};
 use crate::leader::{
     Ballot, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead, StoredPart,
 };
+use crate::model::edits::Edits;
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
 use crate::{Instant, Mutation, NodeId, Slot, Token, Version};
@@ -340,6 +341,11 @@ pub trait Writes {
 
     /// Returns the writes in the order of their versions.
     fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]>;
+
+    /// Returns how the value of a key differs from the stored one, if its commands have recorded that.
+    fn edits(&self, _token: Token, _key: &[u8]) -> Option<&Edits> {
+        None
+    }
 
     /// Returns true if their commands only work off a backlog.
     fn is_consumer(&self) -> bool;

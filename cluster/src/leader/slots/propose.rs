@@ -234,7 +234,7 @@ impl<H: Host> SlotDriver<'_, H> {
             Err(RecordError::Refused(Reason::TooLarge))
         } else {
             let changes = self
-                .find_changes(&mutations, changes)
+                .find_changes(writes, &mutations, changes)
                 .unwrap_or_else(|| Changes::whole(batch.records));
             self.propose((self.local, id), (&batch, changes), &mutations)
         };
@@ -246,6 +246,7 @@ impl<H: Host> SlotDriver<'_, H> {
     #[inline]
     fn find_changes<'w>(
         &mut self,
+        writes: &H::Writes,
         records: &[(Token, Mutation<'_>)],
         writer: &'w mut ChangesWriter,
     ) -> Option<Changes<'w>> {
@@ -258,8 +259,9 @@ impl<H: Host> SlotDriver<'_, H> {
         writer.clear();
         for (token, record) in records {
             let is_long = ChangesWriter::may_be_delta(record);
-            let base = is_long.then(|| self.host.stored_record(*token, record.key).ok()).flatten();
-            writer.push(record, base.flatten());
+            let edits = is_long.then(|| writes.edits(*token, record.key)).flatten();
+            let base = edits.and_then(|_| self.host.stored_record(*token, record.key).ok()?);
+            writer.push(record, base.zip(edits));
         }
         self.host.discard_waits();
         writer.changes()

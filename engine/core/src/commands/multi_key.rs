@@ -10,7 +10,7 @@ use crate::exec::scope::TxnScope;
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::{Owner, Paging};
-use crate::shard::view::pages::PageWrite;
+use crate::shard::view::pages::{LentWrites, PageWrite};
 use crate::shard::{Key, Versioned};
 use crate::types::btree::open::assign_id;
 use crate::types::btree::pager::PageSource;
@@ -190,9 +190,9 @@ fn move_pages(
     if options.removes_source && paging.id != id {
         // Leaving these to the sweep would need the memory for both copies.
         let deletions = id.keys(0..page_count, page_count).map(PageWrite::deletion);
-        scope.view.write_pages(&deletions.collect::<Vec<_>>(), &[], None)?;
+        scope.view.write_pages(&deletions.collect::<Vec<_>>(), LentWrites::default(), None)?;
     }
-    scope.view.write_pages(&pages, &[], None)
+    scope.view.write_pages(&pages, LentWrites::default(), None)
 }
 
 /// `MSETNX key value [key value ...]`

@@ -581,7 +581,8 @@ fn commit_task<T>(
         view.batch.add_absent(absent.iter().cloned());
         writes.iter().try_for_each(|it| {
             let mutation = it.mutation(Version::ZERO);
-            view.with_role(it.role, |view| view.write_in_batch(it.token, mutation)).map(drop)
+            let edits = it.edits.as_ref();
+            view.with_role(it.role, |view| view.edit_in_batch(it.token, mutation, edits)).map(drop)
         })?;
         return Ok(None);
     }
@@ -596,7 +597,7 @@ fn commit_task<T>(
     let in_steps = in_steps && writes.last().is_some_and(|it| !is_hidden(&it.key));
     let batch = in_steps.then(|| SteppedBatch::begin(view, writes, &mutations)).flatten();
     if batch.is_none() {
-        view.store().apply_all(&mutations);
+        view.store().apply_writes(&mutations, writes);
     }
     Ok(batch)
 }

@@ -559,14 +559,14 @@ fn long_command_delays_only_its_key() {
 fn long_command_starts_over_after_a_flush() {
     for count in 0.. {
         let mut pair = with_collections(None, 10_000);
-        pair.send_all(&["LTRIM c 0 9", "LLEN c"]);
+        pair.send_all(&["ZREMRANGEBYRANK b 10 40", "ZCARD b"]);
         (0..count).for_each(|_| _ = pair.run_iteration(0));
         if !pair.replies[0].is_empty() {
             return assert!(count > 3);
         }
         pair.cores[0].shards.stores().for_each(|store| store.clear().unwrap());
         pair.run_until_replied();
-        assert_eq!(pair.replies, ["+OK", ":0"]);
+        assert_eq!(pair.replies, [":0", ":0"]);
     }
 }
 

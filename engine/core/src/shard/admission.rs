@@ -11,6 +11,7 @@ use gridkv_storage::backend::{LentEdits, Reservation};
 use gridkv_storage::{Error as StoreError, Storage};
 
 use super::Store;
+use super::view::write_set::KeyWrite;
 use crate::error::{Error, Result};
 
 /// Determines whether a write may use the store's reserve.
@@ -32,6 +33,21 @@ impl Store {
     /// Applies admitted mutations atomically: after a crash, either all or none are present.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
         self.apply_edited(mutations, &[], LentEdits::default());
+    }
+
+    /// Like [`Self::apply_all`], for mutations that end with those of the `writes` of this shard.
+    pub(crate) fn apply_writes(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        writes: &[KeyWrite],
+    ) {
+        if writes.iter().all(|it| it.edits.is_none()) {
+            return self.apply_all(mutations);
+        }
+        let own = writes.iter().rev().filter(|it| self.shard.range.contains(it.token));
+        let mut edits = vec![None; mutations.len()];
+        edits.iter_mut().rev().zip(own).for_each(|(edits, write)| *edits = write.edits.as_ref());
+        self.apply_edited(mutations, &edits, LentEdits::default());
     }
 
     /// Like [`Self::apply_all`]. See [`gridkv_storage::replica::ReplicaStore::apply_all`] for the other arguments.

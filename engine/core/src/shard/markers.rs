@@ -102,6 +102,7 @@ pub(super) fn lane_write(token_key: &TokenKey, key: Vec<u8>, marker: Option<&Mar
         token: token_key.token(&key),
         key,
         value: marker.map(Marker::encode),
+        edits: None,
         value_type: if marker.is_some() { ValueType::Collection } else { ValueType::String },
         // Stores search only the hidden records without an expiry for the owners of collections.
         expires_at: marker.map(|_| WallTime::MAX),
@@ -172,8 +173,14 @@ impl Shard {
 }
 
 impl Store {
-    /// Applies the admitted mutations of a transaction, the first of which is its marker.
-    pub(crate) fn apply_marked(&mut self, serial: u64, mutations: &[(Token, Mutation<'_>)]) {
+    /// Applies the admitted mutations of a transaction, the first of which is its marker. See
+    /// [`Store::apply_writes`].
+    pub(crate) fn apply_marked(
+        &mut self,
+        serial: u64,
+        mutations: &[(Token, Mutation<'_>)],
+        writes: &[KeyWrite],
+    ) {
         let timestamp = mutations[0].1.version.timestamp;
         let is_first = self.shard.markers.revocable.is_empty();
         if is_first {
@@ -182,7 +189,7 @@ impl Store {
                 .store_mut()
                 .set_revocable(Some(Revocable { since: timestamp, after: self.shard.durable }));
         }
-        self.apply_all(mutations);
+        self.apply_writes(mutations, writes);
         let (lane, markers) = (self.shard.markers.next_lane(), &mut self.shard.markers);
         markers.free_lanes.remove(&lane);
         assert!(serial > markers.last_serial, "a shard applies transactions in order");

@@ -291,7 +291,7 @@ impl Store {
         head_bytes.clear();
         head.iter().for_each(|head| head.write(head_bytes));
         let deltas = changes.into_iter().flat_map(Changes::deltas);
-        let deltas = deltas.map(|it| (token_key.token(it.key), it.version));
+        let deltas = deltas.map(|it| (token_key.token(it.key), it));
         let result = replica.put_head(key, head.map(|_| &head_bytes[..]), deltas);
         if head_bytes.capacity() > HEAD_BYTES_KEPT {
             *head_bytes = Vec::new();

@@ -298,11 +298,15 @@ impl Commit {
             let may_pause = self.flushed_database.is_none();
             let batch =
                 may_pause.then(|| SteppedBatch::begin(view, &self.writes, writes)).flatten();
-            let mutations = if batch.is_some() { marker } else { mutations };
+            let (mutations, writes) = if batch.is_some() {
+                (marker, &[][..])
+            } else {
+                (&mutations[..], &self.writes[..])
+            };
             batches.extend(batch.map(|it| (index, it)));
             match self.decision.as_ref().filter(|_| is_marked) {
-                Some(decision) => view.store().apply_marked(decision.serial, mutations),
-                None => view.store().apply_all(mutations),
+                Some(decision) => view.store().apply_marked(decision.serial, mutations, writes),
+                None => view.store().apply_writes(mutations, writes),
             }
         }
         shards.budget().add(self.writes.iter().map(cost).sum());

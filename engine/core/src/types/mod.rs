@@ -31,10 +31,10 @@ pub(crate) use self::set::{Members, Set, Strings};
 pub(crate) use self::sorted_set::{Cut, SortedSet};
 pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
 use crate::error::{Error, Halt};
-use crate::root::Kind;
+use crate::root::{Kind, has_key_expiry, is_maintained};
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, View};
-use crate::types::hash::write_hash;
+use crate::types::hash::{Fields, write_hash};
 
 /// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another
 /// type, and show an absent key as empty.
@@ -158,6 +158,19 @@ pub(crate) fn set_expiry(
         let Some(record) = view.peek(key)? else { return Ok(false) };
         let value_type = record.value_type;
         scratch.extend_from_slice(record.value);
-        write_as(view, key, value_type, scratch, expires_at)
+        if !is_rewritten_as_is(value_type, scratch) || scratch.len() > view.value_bytes_max() {
+            return write_as(view, key, value_type, scratch, expires_at);
+        }
+        view.write_edited(key, value_type, scratch, expires_at, |_, edits| edits.start())
+            .map(|()| true)
     })
+}
+
+/// Returns true if [`write_as`] stores these bytes with any expiry.
+fn is_rewritten_as_is(value_type: ValueType, value: &[u8]) -> bool {
+    match value_type {
+        ValueType::Hash => !Fields::new(value).has_expiries(),
+        ValueType::Collection => !is_maintained(value_type, value) && !has_key_expiry(value),
+        _ => true,
+    }
 }

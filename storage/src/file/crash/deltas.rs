@@ -1,7 +1,7 @@
 //! Small changes, which the store logs as deltas.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::model::edits::{Edits, OFFSET_MAX};
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::mutation::payload_bytes;
 
 use super::*;
@@ -24,10 +24,8 @@ impl Simulation {
     pub(super) fn edits_of(&self, token: Token, write: &Mutation<'_>) -> Option<Edits> {
         let old = self.store.peek(token, write.key, self.now).record().ok()??;
         let mut edits = Edits::default();
-        let new = write.value.filter(|it| it.len().max(old.value.len()) <= OFFSET_MAX)?;
-        edits.start();
-        edits.replace_changed(0, old.value, new);
-        self.edits_values.then_some(edits)
+        edits.set_opaque(old.value, write.value?);
+        (self.edits_values && edits.has_base()).then_some(edits)
     }
 
     /// Applies an admitted batch. Its first write is that of a lent record, if the store allows it.

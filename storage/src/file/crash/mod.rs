@@ -292,7 +292,7 @@ impl Simulation {
         let mutation = Mutation::new(&key, written.value.as_deref(), written.version)
             .with_expiry(written.expires_at);
         self.coverage.writes += 1;
-        match self.store.apply(contract::token_of(&key), &mutation, self.now) {
+        match self.store.apply_as_change(&mutation, self.now) {
             Ok(applied) => {
                 assert!(matches!(applied, Applied::Won { .. }), "a new version wins");
                 let position = self.store.appended();

@@ -7,7 +7,7 @@
 use gridkv_cluster::model::delta::{self, VERSION_BYTES};
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, Token, Version};
+use gridkv_cluster::{Mutation, Token, ValueType, Version};
 
 use super::{Dirty, delta_record_bytes, fits_image};
 use crate::backend::{LentEdit, LentEdits, LogPosition, Records as _, apply_admitted};
@@ -92,8 +92,8 @@ impl<D: Disk> FileStorage<D> {
                 && let Some(base) = self.attach(token, (version, len), edits, &mut place, change)
             {
                 attached = Some((token, base));
-            } else {
-                self.apply_to_copy(token, version, edits);
+            } else if self.apply_to_copy(token, version, edits) {
+                attached = None;
             }
         }
         place.finish(&mut self.log);
@@ -102,21 +102,26 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns false if `edits` do not turn a record that is in memory into the value of `write`.
     fn is_result_of(&self, edits: &Edits, token: Token, write: &Mutation<'_>) -> bool {
-        self.peek(token, write.key, self.now).record().ok().flatten().is_none_or(|base| {
-            let mut value = base.value.to_vec();
-            edits.apply(&mut value).is_some() && write.value == Some(&value)
+        let base = self.peek(token, write.key, self.now).record().ok().flatten();
+        let base = base.filter(|it| it.value_type == write.value_type);
+        base.is_none_or(|it| {
+            edits.produce(it.value, write.value.unwrap_or_default(), &mut Vec::new())
         })
     }
 
-    /// Writes a lent record whose edits cannot be attached.
+    /// Writes a lent record whose edits cannot be attached. Returns true if it has carried the attachments.
     #[cold]
-    fn apply_to_copy(&mut self, token: Token, version: Version, edits: &Edits) {
+    fn apply_to_copy(&mut self, token: Token, version: Version, edits: &Edits) -> bool {
         let dirty = self.dirty.at(token).expect("a lent record stays dirty");
         let (key, mut value, value_type) =
             (dirty.key.clone(), dirty.value.to_vec(), dirty.value_type);
         edits.apply(&mut value).expect("edits fit their base");
         let mutation = Mutation { value_type, ..Mutation::new(&key, Some(&value), version) };
-        apply_admitted(self, &[(token, mutation)], self.now);
+        let is_delta = self.log_edits(token, &mutation, edits);
+        if !is_delta {
+            apply_admitted(self, &[(token, mutation)], self.now);
+        }
+        is_delta
     }
 
     /// Like [`Self::attach`], for a write that has its new value.
@@ -174,6 +179,13 @@ impl<D: Disk> FileStorage<D> {
             return false;
         }
         let dirty = self.dirty.get(token, key).map(|it| (it.key_id, Some(it.meta)));
+        // Commands see a record of an old format without its prefix.
+        let stored = || self.peek(token, key, self.now).record().ok().flatten();
+        if mutation.value_type != ValueType::Collection
+            && stored().is_none_or(|it| it.value_type != mutation.value_type)
+        {
+            return false;
+        }
         let (key_id, old) = dirty.unwrap_or_else(|| self.locate(token, key));
         let Some(old) = old.filter(|it| it.is_live(self.now)) else { return false };
         if is_expired(mutation.expires_at, self.now)

@@ -1,4 +1,5 @@
-//! Logs a small change of a long value as a [delta], instead of a full *image*.
+//! Logs a small change of a long value as a [delta], instead of a full *image*. The writer describes the
+//! change; the store never compares values.
 //!
 //! ```text
 //!   WAL    | image | ... | delta | ... | delta | ... | image |
@@ -25,15 +26,16 @@ mod images;
 mod set;
 
 use gridkv_cluster::model::delta::{self, VERSION_BYTES};
-use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
+use gridkv_cluster::model::edits::Edits;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 pub(super) use self::images::ImageSchedule;
 pub(super) use self::set::{Dirty, DirtySet, Progress};
-use super::FileStorage;
 use super::format::{Kind, record_bytes};
 use super::index::{KeyId, RecordMeta};
 use super::log::{Append, FileState, Priority};
+use super::{FileStorage, is_expired};
 use crate::backend::{Error, Patch, Records as _};
 use crate::disk::Disk;
 
@@ -75,56 +77,41 @@ impl<D: Disk> FileStorage<D> {
         dirty.key_id == key_id
     }
 
-    /// Applies a value that is newer than `old` as a delta, by comparing both. Returns false if it needs an
-    /// image.
-    pub(super) fn apply_as_delta(
+    /// Applies a mutation that is newer than `old`, and logs the `delta` from which its value was computed.
+    /// Returns false if it needs an image.
+    pub(super) fn apply_delta(
         &mut self,
         (token, key_id): (Token, KeyId),
         old: &RecordMeta,
         mutation: &Mutation<'_>,
+        delta: &[u8],
         priority: Priority,
     ) -> Result<bool, Error> {
         let (key, value) = (mutation.key, mutation.value.unwrap_or_default());
-        if value.len() < delta::VALUE_BYTES_MIN
+        if delta::base_version(delta) != Some(old.version)
+            || mutation.version == old.version
+            || delta.len() + VERSION_BYTES > value.len()
+            || is_expired(mutation.expires_at, self.now)
             || !self.allows_delta(token, key_id, old, value.len())
-            || is_lane(key)
         {
             return Ok(false);
         }
-        let mut delta = std::mem::take(&mut self.spare_delta);
-        let base = self.peek(token, key, WallTime::EPOCH).record().ok().flatten();
-        let mut result = Ok(false);
-        if base.is_some_and(|it| delta::diff(it.version, it.value, value, &mut delta)) {
-            result = self.admit_record(key.len() + delta.len(), priority).map(|()| true);
-        }
-        if result == Ok(true) {
-            let is_copied = self.make_dirty(token, key_id, old, mutation);
-            self.finish_change(token, delta.len() - VERSION_BYTES, |dirty| {
-                if is_copied || dirty.value.len() <= delta::MOVABLE_BYTES_MAX {
-                    return dirty.set(mutation);
-                }
-                delta::apply(&delta, dirty.begin_change(mutation), value.len())
-                    .expect("a new delta is valid");
-            });
-            self.append_delta((token, key_id.fingerprint), mutation, &delta);
-        }
-        self.recycle_delta(delta);
-        result
-    }
-
-    fn recycle_delta(&mut self, delta: Vec<u8>) {
-        if delta.capacity() <= images::IMAGE_BYTES_PER_TICK {
-            self.spare_delta = delta;
-        }
+        let bytes = record_bytes(key.len() + delta.len());
+        self.with_space(priority, |log, priority| log.admit(bytes, priority))?;
+        self.make_dirty(token, key_id, old, mutation);
+        self.finish_change(token, delta.len() - VERSION_BYTES, |dirty| dirty.set(mutation));
+        self.append_delta((token, key_id.fingerprint), mutation, delta);
+        Ok(true)
     }
 
     /// See [`Records::patch`](crate::Records::patch). Returns `None` if the change needs an image.
     pub(super) fn patch_dirty(&mut self, token: Token, key: &[u8], patch: Patch<'_>) -> Option<()> {
-        let delta_bytes = delta::bytes_max(patch.changed);
         let (key_id, old) = self.locate(token, key);
         let old = old?;
         assert!(patch.version > old.version, "a patch is the newest write");
-        self.peek(token, key, self.now).record().ok()??;
+        let old_len = self.peek(token, key, self.now).record().ok()??.value.len();
+        let delta_bytes =
+            VERSION_BYTES + Edits::bytes_max(old_len, patch.value_len, patch.changed)?;
         if patch.value_len < delta::VALUE_BYTES_MIN
             || delta_bytes > patch.value_len / 2
             || !self.allows_delta(token, key_id, &old, patch.value_len)
@@ -139,33 +126,28 @@ impl<D: Disk> FileStorage<D> {
             let dirty = Dirty::new(key_id, old, key, image);
             self.insert_dirty(token, dirty);
         }
-        let mut delta = std::mem::take(&mut self.spare_delta);
+        let edits = &mut self.spare_edits;
         let value_type = self.dirty.update(token, |dirty| {
             let value = dirty.value_mut(patch.value_len);
             value.resize(value.len().max(patch.value_len), 0);
             (patch.apply)(value);
             value.truncate(patch.value_len);
-            delta::of_ranges(old.version, &dirty.value, patch.changed, &mut delta);
+            edits.set_ranges(old_len, &dirty.value, patch.changed);
             (dirty.meta.version, dirty.meta.expires_at) = (patch.version, patch.expires_at);
             dirty.value_type
         });
-        self.finish_change(token, delta.len() - VERSION_BYTES, |_| {});
+        self.finish_change(token, self.spare_edits.body().len(), |_| {});
         let Patch { version, expires_at, .. } = patch;
         let mutation = Mutation { key, value: None, value_type, version, expires_at };
-        self.append_delta((token, key_id.fingerprint), &mutation, &delta);
-        self.recycle_delta(delta);
+        let mut builder = std::mem::take(&mut self.delta);
+        let delta = builder.finish(old.version, self.spare_edits.body());
+        self.append_delta((token, key_id.fingerprint), &mutation, delta);
+        builder.clear();
+        self.delta = builder;
         Some(())
     }
 
-    /// Ensures that a record of `payload_bytes` can be appended without a further check.
-    fn admit_record(&mut self, payload_bytes: usize, priority: Priority) -> Result<(), Error> {
-        if self.log.is_in_batch() {
-            return Ok(());
-        }
-        self.with_space(priority, |log, priority| log.admit(record_bytes(payload_bytes), priority))
-    }
-
-    /// Makes the record of `old` dirty before `mutation` replaces its value. Returns false if it already is.
+    /// Makes the record of `old` dirty before `mutation` replaces its value, unless it already is.
     #[inline]
     fn make_dirty(
         &mut self,
@@ -173,14 +155,12 @@ impl<D: Disk> FileStorage<D> {
         key_id: KeyId,
         old: &RecordMeta,
         mutation: &Mutation<'_>,
-    ) -> bool {
-        let is_clean = self.dirty.at(token).is_none();
-        if is_clean {
+    ) {
+        if self.dirty.at(token).is_none() {
             let empty = Mutation { value: Some(&[]), ..*mutation };
             let record = crate::Record::from_mutation(&empty).expect("it has a value");
             self.insert_dirty(token, Dirty::new(key_id, *old, mutation.key, record));
         }
-        is_clean
     }
 
     fn insert_dirty(&mut self, token: Token, mut dirty: Box<Dirty>) {

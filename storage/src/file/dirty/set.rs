@@ -114,17 +114,12 @@ impl Dirty {
     /// Takes all fields of a mutation that has a value.
     #[inline(always)]
     pub(super) fn set(&mut self, mutation: &Mutation<'_>) {
-        let value = self.begin_change(mutation);
-        value.clear();
-        value.extend_from_slice(mutation.value.unwrap_or_default());
-    }
-
-    /// Takes all fields of a mutation except its value. Returns the old value, with room for the new one.
-    #[inline]
-    pub(super) fn begin_change(&mut self, mutation: &Mutation<'_>) -> &mut Vec<u8> {
         (self.meta.version, self.meta.expires_at) = (mutation.version, mutation.expires_at);
         self.value_type = mutation.value_type;
-        self.value_mut(mutation.value.map_or(0, <[u8]>::len))
+        let new = mutation.value.unwrap_or_default();
+        let value = self.value_mut(new.len());
+        value.clear();
+        value.extend_from_slice(new);
     }
 
     /// Returns the value, with room for `len` bytes. Doubling would waste much of the budget.

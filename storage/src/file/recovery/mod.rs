@@ -33,6 +33,7 @@ mod startup;
 use std::collections::{BTreeSet, VecDeque};
 
 use fastrand::Rng;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Timestamp, Version, WallTime};
 
 use self::checkpoint::Checkpoint;
@@ -191,7 +192,7 @@ impl<D: Disk> FileStorage<D> {
             dirty: Default::default(),
             images: Default::default(),
             delta: Default::default(),
-            spare_delta: Vec::new(),
+            spare_edits: Edits::default(),
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
             compaction: Compaction::default(),

@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use gridkv_cluster::model::delta;
+use gridkv_cluster::model::edits::Edits;
+
 use super::*;
 use crate::backend::OnDisk;
 use crate::directory::{Directory, DirectorySettings};
@@ -102,7 +105,7 @@ impl<D: Disk> Fixture<D> {
         self.version += 1;
         let version = contract::version(self.version);
         let mutation = Mutation::new(key, value, version).with_expiry(expires_at);
-        self.store.apply(contract::token_of(key), &mutation, self.now)
+        self.store.apply_as_change(&mutation, self.now)
     }
 
     /// Reserves a version for a write made outside this harness.
@@ -286,4 +289,23 @@ pub(super) fn retry<D: Disk, T>(
         }
     }
     panic!("the store stays busy");
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Like `apply`, but describes a small change of a value in memory as a delta.
+    pub(in crate::file) fn apply_as_change(
+        &mut self,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+    ) -> Result<Applied, Error> {
+        let (token, new) = (contract::token_of(mutation.key), mutation.value.unwrap_or_default());
+        let old = self.peek(token, mutation.key, WallTime::EPOCH).record().ok().flatten();
+        let (mut edits, mut change) = (Edits::default(), Vec::new());
+        if let Some(old) = old.filter(|_| new.len() >= delta::VALUE_BYTES_MIN) {
+            edits.set_opaque(old.value, new);
+            delta::encode(old.version, &edits, &mut change);
+        }
+        let is_short = edits.has_base() && change.len() <= new.len() / 2;
+        self.merge(token, (mutation, is_short.then_some(&change)), now, None)
+    }
 }

@@ -122,6 +122,19 @@ impl Records for Filter {
         self.write(token, mutation.key, |store| store.repair(token, mutation, now, reserve))
     }
 
+    fn repair_with_delta(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        delta: &[u8],
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        self.write(token, mutation.key, |it| {
+            it.repair_with_delta(token, mutation, delta, now, reserve)
+        })
+    }
+
     fn patch(
         &mut self,
         token: Token,

@@ -3,6 +3,7 @@
 use gridkv_cluster::leader::{Head, Records, StoredHead};
 use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::model::delta;
+use gridkv_cluster::model::edits::Edits;
 
 use super::*;
 
@@ -15,13 +16,16 @@ fn log_delta(fixture: &mut Fixture, key: &[u8]) {
     let token = token_of(key);
     let base = fixture.shard.store_mut().accepted(token, key).version().expect("it is indexed");
     let (mut change, mut records, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
-    assert!(delta::diff(base, &OLD, &NEW, &mut change));
-    Mutation::new(key, Some(&change), version(CHANGED_AT)).pack(&mut records);
+    let mut edits = Edits::default();
+    edits.set_opaque(&OLD, &NEW);
+    delta::encode(base, &edits, &mut change);
+    let change = Mutation::new(key, Some(&change), version(CHANGED_AT));
+    change.pack(&mut records);
     let head = Head::default();
     let mut state = head.state();
     state.batch.records = Records::new(&records);
     StoredHead { state, are_deltas: &[1], attached: None }.write(&mut bytes);
-    let deltas = once((token, version(CHANGED_AT)));
+    let deltas = once((token, change));
     fixture.shard.put_head(token.slot().into(), Some(&bytes), deltas).expect("the log has space");
 }
 
@@ -70,4 +74,22 @@ fn d2_applying_a_delta_leaves_its_head() {
     log_delta(&mut fixture, &key);
     fixture.write(0, &key, &NEW, CHANGED_AT);
     assert!(recover(&mut fixture, &key) < OLD.len());
+}
+
+#[test]
+fn store_logs_a_delta_only_after_its_base() {
+    for (has_base, delta_count) in [(true, 1), (false, 0)] {
+        let mut fixture =
+            Fixture::open(SimulatedDisk::new(1, Faults::NONE), Durability::Commit, 1 << 20);
+        let (key, token) = (&b"key"[..], token_of(b"key"));
+        fixture.write(0, key, &OLD, 1);
+        log_delta(&mut fixture, key);
+        if !has_base {
+            let other = Mutation::new(key, Some(&[8; OLD.len()]), version(2));
+            fixture.shard.store_mut().apply(token, &other, START).unwrap();
+        }
+        let record = Mutation::new(key, Some(&NEW), version(CHANGED_AT));
+        fixture.shard.merge(token, &record, START, Reserve::Committed).unwrap();
+        assert_eq!(fixture.shard.store().log_stats().unwrap().delta_count, delta_count);
+    }
 }

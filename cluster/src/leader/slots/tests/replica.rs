@@ -12,6 +12,7 @@ use crate::leader::slots::*;
 use crate::leader::{
     Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Records, StoredHead, StoredPart,
 };
+use crate::model::edits::Edits;
 use crate::{Instant, Mutation, Token, Version};
 
 pub(super) const TOKEN: Token = Token(1);
@@ -137,23 +138,32 @@ impl Attempt for Steps {
     }
 }
 
-impl Writes for Option<Entry> {
+/// The new record, and how it differs from the stored one.
+#[derive(Default)]
+pub(super) struct Written(Option<Entry>, Edits);
+
+impl Writes for Written {
     fn is_empty(&self) -> bool {
-        self.is_none()
+        self.0.is_none()
     }
 
     fn contains(&self, _: Token, _: &[u8]) -> bool {
-        self.is_some()
+        self.0.is_some()
     }
 
     fn put(&mut self, _: Token, mutation: &Mutation<'_>) {
-        *self = Some((mutation.version, mutation.value.map(<[u8]>::to_vec)));
+        self.0 = Some((mutation.version, mutation.value.map(<[u8]>::to_vec)));
     }
 
     fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
-        self.iter()
+        self.0
+            .iter()
             .map(|(version, value)| (TOKEN, Mutation::new(KEY, value.as_deref(), *version)))
             .collect()
+    }
+
+    fn edits(&self, _: Token, _: &[u8]) -> Option<&Edits> {
+        Some(&self.1).filter(|it| it.has_base())
     }
 
     fn is_consumer(&self) -> bool {
@@ -188,7 +198,7 @@ pub(super) struct Replica {
     has_hold: bool,
     pub(super) is_waiting: bool,
     current: Current,
-    effects: Box<Effects<Option<Entry>>>,
+    effects: Box<Effects<Written>>,
 }
 
 impl Replica {
@@ -223,7 +233,7 @@ impl Replica {
         self.effects.has_parts |= op == Op::LargeAppend;
         self.run_count += 1;
         let (version, value) =
-            self.effects.writes.clone().or_else(|| self.record.clone()).unwrap_or_default();
+            self.effects.writes.0.clone().or_else(|| self.record.clone()).unwrap_or_default();
         if version > Version::ZERO && !version.is_from_leader() {
             self.effects.witnesses.push((TOKEN, KEY.into()));
         }
@@ -235,11 +245,13 @@ impl Replica {
             self.effects.absent.push((TOKEN, KEY.into()));
             return Ran::Read;
         } else if op == Op::Take {
-            self.effects.writes = Some((step.version, None));
+            self.effects.writes.0 = Some((step.version, None));
             return Ran::Wrote;
         }
         reply.push(b'x');
-        self.effects.writes = Some((step.version, Some(reply.clone())));
+        self.effects.writes.0 = Some((step.version, Some(reply.clone())));
+        let stored = self.record.as_ref().and_then(|it| it.1.as_deref());
+        self.effects.writes.1.set_opaque(stored.unwrap_or_default(), reply);
         Ran::Wrote
     }
 }
@@ -255,7 +267,10 @@ impl Store for Replica {
         if self.bytes_on_disk > 0 {
             return Err(self.pause());
         }
-        Ok(self.record.mutations().pop().map(|it| it.1))
+        Ok(self
+            .record
+            .as_ref()
+            .map(|(version, value)| Mutation::new(KEY, value.as_deref(), *version)))
     }
 
     fn bytes_on_disk(&mut self, _: Token, _: &[u8]) -> usize {
@@ -293,7 +308,7 @@ impl Store for Replica {
             if record.key != KEY {
                 self.others.insert(record.key.to_vec(), record.version);
             } else if record.version > horizon.max(self.stored_version(token, KEY)?) {
-                self.record.put(token, &record);
+                self.record = Some((record.version, record.value.map(<[u8]>::to_vec)));
             }
         }
         Ok(())
@@ -372,7 +387,7 @@ impl Store for Replica {
 
 impl Host for Replica {
     type Request = Client;
-    type Writes = Option<Entry>;
+    type Writes = Written;
 
     fn batch_work(_: usize, bytes: usize) -> usize {
         bytes
@@ -423,11 +438,11 @@ impl Host for Replica {
         self.effects.has_parts
     }
 
-    fn end_batch(&mut self) -> (Current, Box<Effects<Option<Entry>>>) {
+    fn end_batch(&mut self) -> (Current, Box<Effects<Written>>) {
         (std::mem::take(&mut self.current), std::mem::take(&mut self.effects))
     }
 
-    fn recycle(&mut self, _: Box<Effects<Option<Entry>>>) {}
+    fn recycle(&mut self, _: Box<Effects<Written>>) {}
 
     fn forward(&mut self, client: &mut Client, _: NodeId, out: &mut CommandPacker<'_>) -> bool {
         (client.steps, client.reply) = Default::default();

@@ -55,7 +55,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
         elements.iter().for_each(|element| has_changed |= sketch.insert(element));
     }
     if has_changed {
-        call.view.write(call.key, &sketch.encode(), expires_at)?;
+        call.view.write_changed(call.key, &sketch.encode(), expires_at)?;
     }
     call.reply.integer(has_changed.into());
     Ok(())
@@ -85,7 +85,7 @@ pub(crate) fn count(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
 pub(crate) fn merge(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let (sketch, expires_at) = union(scope, &args[1..])?;
     let (view, key) = locate(scope, args[1]);
-    view.write(key, &sketch.encode(), expires_at)?;
+    view.write_changed(key, &sketch.encode(), expires_at)?;
     reply.ok();
     Ok(())
 }

@@ -105,8 +105,10 @@ impl View {
             Update::Delete => drop(self.remove(key)?),
             Update::Set(new, expiry) => {
                 let expires_at = expiry.resolve(now, current.expires_at);
-                if (Some(&new[..]), expires_at) != (value, current.expires_at) {
+                if expires_at.is_some_and(|at| at <= now) {
                     self.write_or_remove(key, &new, expires_at)?;
+                } else if (Some(&new[..]), expires_at) != (value, current.expires_at) {
+                    self.write_changed(key, &new, expires_at)?;
                 }
             }
         }

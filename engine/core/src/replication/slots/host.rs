@@ -10,6 +10,7 @@ use gridkv_cluster::leader::{
     StoredPart,
 };
 use gridkv_cluster::model::archive::List;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Instant, Mutation, NodeId, Slot, Token, Version};
@@ -380,6 +381,10 @@ impl Writes for WriteSet {
 
     fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
         self.mutations()
+    }
+
+    fn edits(&self, token: Token, bytes: &[u8]) -> Option<&Edits> {
+        self.edits_of(Key { bytes, token })
     }
 
     fn is_consumer(&self) -> bool {

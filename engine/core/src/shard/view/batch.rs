@@ -6,6 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::leader::Ballot;
 use gridkv_cluster::leader::slots::{Current, Effects, KeyList};
 use gridkv_cluster::model::archive::Packed;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
@@ -469,6 +470,16 @@ impl View {
 
     /// Buffers a write. Returns true if it replaces the value that was read last.
     pub(crate) fn write_in_batch(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        self.edit_in_batch(token, mutation, None)
+    }
+
+    /// Like [`Self::write_in_batch`]. The `edits` are relative to the value that the view has.
+    pub(crate) fn edit_in_batch(
+        &mut self,
+        token: Token,
+        mutation: Mutation<'_>,
+        edits: Option<&Edits>,
+    ) -> Result<bool> {
         self.batch.check(Key { bytes: mutation.key, token }, false)?;
         self.budget.add(mutation.key.len());
         if mutation.value.is_some_and(|it| it.len() > STEP_WORK) {
@@ -478,7 +489,8 @@ impl View {
         let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now());
         let mutation =
             if is_expired { Mutation::new(mutation.key, None, Version::ZERO) } else { mutation };
-        self.stage(token, &Mutation { version: self.batch.version, ..mutation }, None)?;
+        let edits = edits.filter(|_| !is_expired);
+        self.stage(token, &Mutation { version: self.batch.version, ..mutation }, edits)?;
         self.batch.has_written = true;
         Ok(self.batch.last_read.1 == Some(token))
     }

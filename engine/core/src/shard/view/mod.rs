@@ -9,6 +9,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod dry_run;
+mod lent_pages;
 mod once;
 mod options;
 pub(crate) mod pages;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
 use gridkv_storage::{Durability, Stats, Storage};
 use rkyv::util::AlignedVec;
@@ -129,6 +131,7 @@ pub struct View {
     rng: fastrand::Rng,
     /// Empty, with the memory of an earlier transaction.
     spare_writes: WriteSet,
+    spare_edits: Edits,
     scratch: Vec<u8>,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     pub(crate) aligned: AlignedVec,
@@ -180,6 +183,7 @@ impl View {
             budget,
             rng: fastrand::Rng::with_seed(0),
             spare_writes: WriteSet::default(),
+            spare_edits: Edits::default(),
             scratch: Vec::new(),
             aligned: AlignedVec::new(),
             joined: Joined::default(),

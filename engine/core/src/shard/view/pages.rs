@@ -7,8 +7,8 @@ use gridkv_cluster::{Mutation, Token, ValueType, Version};
 use gridkv_storage::backend::{LentEdit, LentEdits};
 use smallvec::SmallVec;
 
-use super::View;
 use super::task_reads::Usage;
+use super::{Overlay, View};
 use crate::coroutine::checkpoint_for;
 use crate::error::{Result, try_map_all};
 use crate::root::{Id, Owner, PageKey};
@@ -44,6 +44,15 @@ impl<'a> PageWrite<'a> {
     }
 }
 
+/// The edits of lent pages of one collection. By default there are none.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LentWrites<'a> {
+    pub(crate) edits: &'a [LentEdit<'a>],
+    pub(crate) id: Id,
+    /// The page number for each of the edits.
+    pub(crate) numbers: &'a [u32],
+}
+
 /// Like [`PageWrite`], for the root of a collection.
 #[derive(Clone, Copy)]
 pub(crate) struct RootWrite<'a> {
@@ -67,7 +76,15 @@ impl View {
         if self.is_in_overlay(key) {
             return Ok(self.peek(key)?.map(|record| record.value));
         }
-        self.store().peek_page(key)
+        let Self { overlay, source, .. } = self;
+        if let Some(Overlay::WriteSet(writes)) = overlay
+            && let Some(at) = writes.lent.position(key)
+        {
+            let store = source.store().shard.replica.store();
+            let stored = || &store.lend(key.token, key.bytes).expect("the page is still lent")[..];
+            return Ok(Some(writes.lent.pages_mut()[at].value(stored)));
+        }
+        source.store().peek_page(key)
     }
 
     /// Returns a page and its token if the store lends it. See [`gridkv_storage::Records::lend`].
@@ -75,7 +92,9 @@ impl View {
     pub(crate) fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
         let (shard, key) = (self.shard().filter(|it| it.has_log())?, self.page_key(key));
         // If the time slice is exhausted, the read that follows reports it.
-        if self.slice.work_left <= PAGE_WORK || self.is_in_overlay(key) {
+        let is_edited =
+            matches!(&self.overlay, Some(Overlay::WriteSet(it)) if it.lent.position(key).is_some());
+        if self.slice.work_left <= PAGE_WORK || is_edited || self.is_in_overlay(key) {
             return None;
         }
         let page = Rc::clone(shard.replica.store().lend(key.token, key.bytes)?);
@@ -90,13 +109,11 @@ impl View {
     pub(crate) fn accepts_lent(&self, record_count: usize, payload_bytes: usize) -> bool {
         let has_room =
             |it: &Shard| it.replica.store().has_room_for_lent(record_count, payload_bytes);
-        self.overlay.is_none() && self.shard().is_some_and(has_room)
-    }
-
-    /// Returns true if the writes of the running command reach a write-ahead log with their edits.
-    #[inline]
-    pub(crate) fn logs_edits(&self) -> bool {
-        self.shard().is_some_and(Shard::has_log) && !self.is_in_batch() && !self.is_dry_run()
+        match &self.overlay {
+            None => self.shard().is_some_and(has_room),
+            Some(Overlay::WriteSet(writes)) => writes.lent.has_room(record_count),
+            Some(Overlay::DryRun(_)) => false,
+        }
     }
 
     /// Returns the deletions of the pages and owners of earlier values of `key`, whose IDs have one of these
@@ -146,7 +163,7 @@ impl View {
             return self.apply(token, mutation);
         }
         let root = RootWrite { token, mutation, edits: None };
-        self.write_pages(&deletions, &[], Some(root)).map(|()| replaces)
+        self.write_pages(&deletions, LentWrites::default(), Some(root)).map(|()| replaces)
     }
 
     /// Writes or deletes hidden records and a root, either all or none. `lent` must be empty unless
@@ -154,7 +171,7 @@ impl View {
     pub(crate) fn write_pages(
         &mut self,
         pages: &[PageWrite<'_>],
-        lent: &[LentEdit<'_>],
+        lent: LentWrites<'_>,
         root: Option<RootWrite<'_>>,
     ) -> Result<()> {
         let (mut writes, mut edits) = (SmallVec::<[_; 12]>::new(), SmallVec::<[_; 12]>::new());
@@ -174,7 +191,9 @@ impl View {
         }
         if self.is_in_batch() {
             self.load_for_batch(writes.iter().map(|(_, write)| (write.key, Usage::Version)))?;
-            return writes.iter().try_for_each(|it| self.write_in_batch(it.0, it.1).map(drop));
+            let mut writes = writes.iter().zip(edits);
+            return writes
+                .try_for_each(|(it, edits)| self.edit_in_batch(it.0, it.1, *edits).map(drop));
         }
         if self.shard().is_some_and(Shard::has_log) && edits.iter().any(Option::is_none) {
             // Some stores must read from disk to know whether a key exists. An edited one was read.
@@ -185,9 +204,15 @@ impl View {
                 },
             )?;
         }
-        let version = if lent.is_empty() { Version::ZERO } else { self.next_version() };
+        let version = if lent.edits.is_empty() { Version::ZERO } else { self.next_version() };
         for (_, write) in writes.iter_mut() {
             write.version = self.next_version();
+        }
+        if let Some(Overlay::WriteSet(set)) = &mut self.overlay {
+            let first_key = lent.id.page_key(0);
+            for (edit, number) in lent.edits.iter().zip(lent.numbers) {
+                set.lent.push(Id::sibling_key(first_key, *number), edit);
+            }
         }
         if self.overlay.is_some() {
             // A write that is rejected here fails the whole transaction.
@@ -198,7 +223,7 @@ impl View {
         }
         let store = self.source.store();
         store.admit(writes, self.role)?;
-        store.apply_edited(writes, edits, LentEdits { version, records: lent });
+        store.apply_edited(writes, edits, LentEdits { version, records: lent.edits });
         Ok(())
     }
 }

@@ -5,12 +5,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::model::delta::VALUE_BYTES_MIN;
+use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::wire::{VERSION_PAGED_STRINGS, VERSION_WATCHES};
+use gridkv_cluster::wire::{VERSION_EDITS, VERSION_PAGED_STRINGS, VERSION_WATCHES};
 use gridkv_cluster::{Mutation, NodeId, Token, TokenKey, ValueType, Version, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::SmallVec;
 
+use super::pages::{LentWrites, RootWrite};
 use super::task_reads::Usage;
 use super::{Overlay, Source, View};
 use crate::KEY_BYTES_MAX;
@@ -102,6 +105,15 @@ impl View {
     /// Returns true if all members of the cluster, if any, can read a string in pages.
     pub(crate) const fn may_page_strings(&self) -> bool {
         self.protocol_version() >= VERSION_PAGED_STRINGS
+    }
+
+    /// Returns true if the writes of the running command are logged or replicated as their edits.
+    #[inline]
+    pub(crate) fn logs_edits(&self) -> bool {
+        match self.leader_slot() {
+            Some(_) => self.protocol_version() >= VERSION_EDITS,
+            None => self.has_log() && !self.is_dry_run(),
+        }
     }
 
     /// Returns true if the stores of the node are on disk.
@@ -207,11 +219,10 @@ impl View {
             return Err(Error::ValueTooLarge { bytes: len, max_bytes }.into());
         }
         key.check_writable()?;
+        let changed: SmallVec<[_; 2]> = edits.iter().map(|(at, it)| *at..at + it.len()).collect();
         if let Some(Record { value, version, expires_at, .. }) = self.peek(key)? {
             let (old_len, value_len) = (value.len(), len.max(value.len()));
             self.budget.refund(old_len);
-            let changed: SmallVec<[_; 2]> =
-                edits.iter().map(|(at, it)| *at..at + it.len()).collect();
             let patch = Patch { version, value_len, expires_at, changed: &changed, apply: &apply };
             if self.patch(key, patch) {
                 self.budget
@@ -227,7 +238,9 @@ impl View {
             value.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
             value.resize(len.max(value.len()), 0);
             apply(value);
-            view.write(key, value, expires_at).map(drop)
+            view.write_edited(key, ValueType::String, value, expires_at, |old, edits| {
+                edits.set_ranges(old.len(), value, &changed);
+            })
         })
     }
 
@@ -275,6 +288,47 @@ impl View {
             return self.write_long(key.token, mutation);
         }
         self.apply(key.token, mutation)
+    }
+
+    /// Like [`Self::write_record`], for a changed copy of the value that the command has read. If that is
+    /// worthwhile, `describe` gets that value and edits without a base, and may record the change in them.
+    #[inline]
+    pub(crate) fn write_edited(
+        &mut self,
+        key: Key<'_>,
+        value_type: ValueType,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+        describe: impl FnOnce(&[u8], &mut Edits),
+    ) -> Result<()> {
+        if value.len() < VALUE_BYTES_MIN || !self.logs_edits() {
+            return self.write_record(key, value_type, value, expires_at).map(drop);
+        }
+        self.check_sizes(key, value)?;
+        let mut edits = std::mem::take(&mut self.spare_edits);
+        edits.clear();
+        if let Some(old) = self.peek(key)?.filter(|it| it.value_type == value_type) {
+            describe(old.value, &mut edits);
+        }
+        let mutation =
+            Mutation { value_type, ..Mutation::new(key.bytes, Some(value), Version::ZERO) };
+        let (token, mutation) = (key.token, mutation.with_expiry(expires_at));
+        let root = RootWrite { token, mutation, edits: Some(&edits).filter(|it| it.has_base()) };
+        let result = self.write_pages(&[], LentWrites::default(), Some(root));
+        self.spare_edits = edits;
+        result
+    }
+
+    /// Like [`Self::write_edited`], for a string whose changed bytes are not known.
+    pub(crate) fn write_changed(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<()> {
+        self.write_edited(key, ValueType::String, value, expires_at, |old, edits| {
+            edits.set_opaque(old, value)
+        })
     }
 
     /// Writes a [hidden record](gridkv_cluster::model::token::hidden). `max_value` does not apply.

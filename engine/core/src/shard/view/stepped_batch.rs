@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use gridkv_cluster::{Mutation, Token, Version};
+use gridkv_storage::backend::LentEdits;
 
 use super::View;
 use super::write_set::KeyWrite;
@@ -42,15 +43,16 @@ impl SteppedBatch {
     /// Applies the next writes, and frees their values. Returns [`Halt::Wait`](crate::error::Halt::Wait)
     /// until all are applied.
     pub(crate) fn step(&mut self, view: &mut View, writes: &mut [KeyWrite]) -> Result<()> {
-        let (mut mutations, mut work) = (Vec::new(), 0);
+        let (mut mutations, mut edits, mut work) = (Vec::new(), Vec::new(), 0);
         for &(at, version) in &self.0 {
             if work >= view.slice.step_work {
                 break;
             }
             work += write_work(writes[at].value.as_deref());
             mutations.push((writes[at].token, writes[at].mutation(version)));
+            edits.push(writes[at].edits.as_ref());
         }
-        view.store().apply_all(&mutations);
+        view.store().apply_edited(&mutations, &edits, LentEdits::default());
         view.budget.add(work);
         self.0.drain(..mutations.len()).for_each(|(at, _)| writes[at].value = None);
         if !self.is_complete() {

@@ -16,11 +16,13 @@ use std::collections::BTreeSet;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
-use gridkv_storage::Record;
-use gridkv_storage::backend::LentEdits;
+use gridkv_storage::backend::{LentEdit, LentEdits};
+use gridkv_storage::{Record, Storage};
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
+use super::lent_pages::{LentPage, LentPages};
+use super::pages::mutation;
 use super::spare_buffers::SpareBuffers;
 use super::{Overlay, View};
 use crate::account::Quota;
@@ -28,7 +30,7 @@ use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Halt, Result};
 use crate::root::{is_maintained, set_content_version};
-use crate::shard::{Key, Role};
+use crate::shard::{Key, Role, Shard};
 
 /// A transaction may always hold this many bytes of values.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
@@ -45,6 +47,8 @@ pub struct KeyWrite {
     pub(crate) token: Token,
     /// The new value. `None` deletes the key.
     pub value: Option<Vec<u8>>,
+    /// How the value differs from the one that the task has read, if that is known.
+    pub(crate) edits: Option<Edits>,
     pub(crate) value_type: ValueType,
     /// The expiry, or `None` if the value never expires.
     pub expires_at: Option<WallTime>,
@@ -71,8 +75,9 @@ pub(crate) struct WriteSet {
     /// The positions written since the outermost active savepoint, with their earlier entries.
     undo_log: Vec<(usize, Option<Entry>)>,
     spare: SpareBuffers,
-    /// The length of `undo_log` at each active savepoint.
-    savepoints: Vec<usize>,
+    /// The lengths of `undo_log` and `lent` at each active savepoint.
+    savepoints: Vec<(usize, usize)>,
+    pub(super) lent: LentPages,
     /// Bytes of the values in `entries` and `undo_log`.
     bytes: usize,
 
@@ -175,21 +180,23 @@ impl WriteSet {
             checkpoint();
             a.version.cmp(&b.version)
         });
-        let to_write = |Entry { key, token, value, value_type, expires_at, role, .. }| KeyWrite {
-            key: key.into_vec(),
-            token,
-            value,
-            value_type,
-            expires_at,
-            role,
-        };
+        let to_write =
+            |Entry { key, token, value, edits, value_type, expires_at, role, .. }| KeyWrite {
+                key: key.into_vec(),
+                token,
+                value,
+                edits,
+                value_type,
+                expires_at,
+                role,
+            };
         paced(self.entries.drain(..)).map(to_write).collect()
     }
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
     /// entries that they replace. Savepoints must be released or rolled back in reverse order.
     pub(super) fn savepoint(&mut self) -> usize {
-        self.savepoints.push(self.undo_log.len());
+        self.savepoints.push((self.undo_log.len(), self.lent.len()));
         self.undo_log.len()
     }
 
@@ -212,6 +219,7 @@ impl WriteSet {
             };
             self.bytes -= Entry::recycle(dropped, &mut self.spare);
         }
+        self.lent.truncate(self.savepoints.last().map_or(0, |(_, lent_count)| *lent_count));
         self.release_savepoint();
     }
 
@@ -221,7 +229,7 @@ impl WriteSet {
 
     /// Returns true if the innermost [`View::transaction`] has writes that were not rolled back.
     pub(super) fn has_new_writes(&self) -> bool {
-        self.savepoints.last().map_or(!self.is_empty(), |mark| self.undo_log.len() > *mark)
+        self.savepoints.last().map_or(!self.is_empty(), |(mark, _)| self.undo_log.len() > *mark)
     }
 
     /// Rolls back to the empty write set. No savepoint may be active.
@@ -229,6 +237,7 @@ impl WriteSet {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
         self.entries.drain(..).for_each(|entry| _ = Entry::recycle(Some(entry), &mut self.spare));
         self.index.clear();
+        self.lent.truncate(0);
         if !self.ordered.is_empty() {
             self.ordered.clear();
         }
@@ -241,6 +250,11 @@ impl WriteSet {
 
     pub(super) fn read(&self, key: Key<'_>) -> Option<Record<'_>> {
         Record::from_mutation(&self.entries[self.position(key)?].mutation())
+    }
+
+    /// Returns how the value of `key` differs from the stored one, if that is known.
+    pub(crate) fn edits_of(&self, key: Key<'_>) -> Option<&Edits> {
+        self.entries[self.position(key)?].edits.as_ref()
     }
 
     pub(super) fn version(&self, key: Key<'_>) -> Option<Version> {
@@ -261,7 +275,7 @@ impl WriteSet {
     #[inline]
     fn must_save(&self, position: Option<usize>, undo_index: usize) -> bool {
         let is_entry = |it: &(usize, Option<Entry>)| Some(it.0) == position;
-        self.savepoints.last().is_some_and(|savepoint| {
+        self.savepoints.last().is_some_and(|(savepoint, _)| {
             undo_index < *savepoint || !self.undo_log.get(undo_index).is_some_and(is_entry)
         })
     }
@@ -289,15 +303,21 @@ impl WriteSet {
         }
         working_memory::charge(MemoryUse::Writes, bytes + size_of_val(&self.entries[..]));
         self.bytes = bytes;
-        let edits = edits.and_then(|edits| match existing {
-            None => Some(self.spare.copy_edits(edits)),
-            Some(existing) => {
-                // Longer edits would not be logged, and would be copied for each further write.
-                let is_short = |it: &&Edits| it.body().len() <= existing.bytes() / 2;
-                let mut all = self.spare.copy_edits(existing.edits.as_ref().filter(is_short)?);
-                all.compose(edits);
-                Some(all)
-            }
+        let edits = edits.and_then(|edits| {
+            let lent =
+                || self.lent.position(Key { bytes: key, token }).map(|at| &self.lent.pages()[at]);
+            let (earlier, len) = match existing {
+                Some(it) => (it.edits.as_ref()?, it.bytes()),
+                None => match lent() {
+                    Some(page) => (&page.edits, page.len),
+                    None => return Some(self.spare.copy_edits(edits)),
+                },
+            };
+            // Longer edits would not be logged, and would be copied for each further write.
+            let mut all =
+                self.spare.copy_edits((earlier.body().len() <= len / 2).then_some(earlier)?);
+            all.compose(edits);
+            Some(all)
         });
         let write = Entry {
             edits,
@@ -329,16 +349,51 @@ impl WriteSet {
         mutations
     }
 
-    /// Returns the edits of [`Self::mutations`], or nothing if there are none. Versions must be distinct.
-    fn edits(&self) -> SmallVec<[Option<&Edits>; 16]> {
-        if self.entries.iter().all(|it| it.edits.is_none()) {
-            return SmallVec::new();
+    /// Returns the writes of a store, which has the pages that are still lent.
+    fn batch(&self) -> Batch<'_> {
+        let mut entries: SmallVec<[_; 16]> = self.entries.iter().collect();
+        entries.sort_unstable_by_key(|it| it.version);
+        let mut batch = Batch::default();
+        let has_edits = entries.iter().any(|it| it.edits.is_some()) || self.lent.len() > 0;
+        for entry in entries {
+            batch.mutations.push((entry.token, entry.mutation()));
+            batch.edits.extend(has_edits.then_some(entry.edits.as_ref()));
         }
-        let mut edits: SmallVec<[_; 16]> =
-            self.entries.iter().map(|it| (it.version, it.edits.as_ref())).collect();
-        edits.sort_unstable_by_key(|(version, _)| *version);
-        edits.iter().map(|(_, edits)| *edits).collect()
+        for LentPage { key, token, edits, len, .. } in self.lent.pages() {
+            if !self.contains(Key { bytes: key, token: *token }) {
+                batch.lent.push(LentEdit { token: *token, edits, len: *len });
+            }
+        }
+        batch
     }
+
+    /// Turns the edits of lent pages into ordinary writes, unless `store` has room for them as they are.
+    fn fit_lent(&mut self, store: &dyn Storage) {
+        let lens = self.lent.pages().iter().map(|it| it.key.len() + it.len);
+        let bytes =
+            self.bytes + lens.chain(self.entries.iter().map(|it| it.key.len())).sum::<usize>();
+        if store.has_room_for_lent(self.entries.len() + self.lent.len(), bytes) {
+            return;
+        }
+        gridkv_cluster::probe!(true, "a transaction copies its lent pages");
+        let mut lent = std::mem::take(&mut self.lent);
+        let version = lent.version;
+        for page in lent.pages_mut() {
+            let (key, token) = (page.key, page.token);
+            if !self.contains(Key { bytes: &key, token }) {
+                let value = page.value(|| store.lend(token, &key).expect("the page is still lent"));
+                self.put(token, &Mutation { version, ..mutation(&key, Some(value)) });
+            }
+        }
+    }
+}
+
+/// The arguments of [`gridkv_storage::Records::apply_edited`].
+#[derive(Default)]
+struct Batch<'w> {
+    mutations: SmallVec<[(Token, Mutation<'w>); 4]>,
+    edits: SmallVec<[Option<&'w Edits>; 16]>,
+    lent: SmallVec<[LentEdit<'w>; 12]>,
 }
 
 impl View {
@@ -478,53 +533,40 @@ impl View {
             return result;
         }
         self.open_write_set();
-        let result =
-            work(self).and_then(|result| self.admit_write_set().map(|()| result).map_err(E::from));
-        // If a value was missing, `work` is repeated as a task regardless of its result.
-        self.suspend_if_waiting();
+        let mut result = work(self);
         if result.is_ok() && (self.store().is_blocking || !self.store().must_retry()) {
-            self.apply_write_set();
+            result = self.commit_write_set().map_err(E::from).and(result);
         } else {
             self.discard_write_set();
         }
+        // If a value was missing, `work` is repeated as a task regardless of its result.
+        self.suspend_if_waiting();
         result
     }
 
     /// Starts buffering writes in a new write set.
     pub(crate) fn open_write_set(&mut self) {
-        let writes = std::mem::take(&mut self.spare_writes);
+        let mut writes = std::mem::take(&mut self.spare_writes);
+        let may_lend = self.shard().is_some_and(Shard::has_log);
+        writes.lent.version = if may_lend { self.next_version() } else { Version::ZERO };
         self.resume_write_set(writes);
     }
 
-    /// Checks that the writes of the transaction can be applied now. Fails like [`Self::write`].
-    fn admit_write_set(&mut self) -> Result<()> {
-        let writes = self.suspend_write_set();
-        let admitted =
-            writes.check().and_then(|()| self.store().admit(&writes.mutations(), writes.role()));
-        self.resume_write_set(writes);
-        admitted
-    }
-
-    /// Admits and applies the writes of the transaction, or drops them. Fails like
-    /// [`Self::admit_write_set`].
+    /// Admits and applies the writes of the transaction, or drops them. Fails like [`Self::write`].
     pub(crate) fn commit_write_set(&mut self) -> Result<()> {
-        let writes = self.suspend_write_set();
+        let mut writes = self.suspend_write_set();
         writes.check()?;
+        if writes.lent.len() > 0 {
+            writes.fit_lent(self.store().shard.replica.store());
+        }
         if !writes.is_empty() {
-            let mutations = writes.mutations();
-            self.store().admit(&mutations, writes.role()).map(|()| {
-                self.store().apply_edited(&mutations, &writes.edits(), LentEdits::default());
-            })?;
+            let Batch { mutations, edits, lent } = &writes.batch();
+            self.store().admit(mutations, writes.role())?;
+            let lent = LentEdits { version: writes.lent.version, records: lent };
+            self.store().apply_edited(mutations, edits, lent);
         }
         self.recycle_write_set(writes);
         Ok(())
-    }
-
-    /// Applies the writes of the transaction, which were just admitted.
-    fn apply_write_set(&mut self) {
-        let writes = self.suspend_write_set();
-        self.store().apply_edited(&writes.mutations(), &writes.edits(), LentEdits::default());
-        self.recycle_write_set(writes);
     }
 
     /// Keeps the memory of a small write set that was applied.

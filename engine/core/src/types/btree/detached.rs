@@ -40,7 +40,7 @@ impl Collection<'_> {
         new.splice(0..0, node.cells(index..index + cell_count)?)?;
         self.push_detached(top)?;
         self.pager[NEW].clear();
-        self.edit_cells(cell_count, entry_count).map(|()| Some(entry_count))
+        self.edit_cells(cell_count, entry_count, 0).map(|()| Some(entry_count))
     }
 
     /// Makes an inner node the top of the detached pages.

@@ -509,7 +509,7 @@ impl Collection<'_> {
         self.pager[NEW].clear();
         self.move_cells(end, cells, NEW)?;
         self.pager.sizes[end] = 1;
-        self.edit(0)
+        self.add_from_end(end)
     }
 
     /// Moves entries from the tree into the empty head or tail.

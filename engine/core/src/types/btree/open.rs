@@ -15,7 +15,7 @@ use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
-use crate::shard::view::pages::{PAGE_WORK, PageWrite, RootWrite, mutation};
+use crate::shard::view::pages::{LentWrites, PAGE_WORK, PageWrite, RootWrite, mutation};
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
 
 const SPARE_COUNT_MAX: usize = 8;
@@ -301,7 +301,7 @@ fn write_collection(
     let root_bytes = key.bytes.len() + root.len();
     let root = Some(RootWrite { token: key.token, mutation, edits });
     if !has_pages && edits.is_some() {
-        return view.write_pages(&[], &[], root);
+        return view.write_pages(&[], LentWrites::default(), root);
     }
     let Some(sealed) = sealed else {
         view.budget().add(value.map_or(0, <[u8]>::len));
@@ -314,12 +314,12 @@ fn write_collection(
     }
     let Paging { id, page_count, bytes, .. } = pager.paging;
     let (has_trunks, has_grown) = (pager.has_trunks(), page_count != pager.stored_page_count);
-    let (mut pages, mut lent) = (SmallVec::new(), SmallVec::new());
+    let (mut pages, mut lent, mut numbers) = (SmallVec::new(), SmallVec::new(), SmallVec::new());
     if !orphans.is_empty() {
         // A commit that is applied in steps must free their memory first.
         pages.extend(orphans);
     }
-    pager.take_changes(&mut pages, &mut lent);
+    pager.take_changes(&mut pages, &mut lent, &mut numbers);
     if bytes == 0 && !has_trunks {
         pages.push(PageWrite::deletion(id.owner_key()));
     } else if has_grown || view.leader_slot().is_some() {
@@ -327,7 +327,7 @@ fn write_collection(
         Owner { root_key: key.bytes, page_count }.encode(owner);
         pages.push(PageWrite::whole(id.owner_key(), Some(owner)));
     }
-    view.write_pages(&pages, &lent, root)
+    view.write_pages(&pages, LentWrites { edits: &lent, id, numbers: &numbers }, root)
 }
 
 /// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.

@@ -8,7 +8,7 @@ use gridkv_storage::{Record, Step, StoreEvent};
 use super::open::maintain_collection;
 use crate::error::{Result, Wait};
 use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
-use crate::shard::view::pages::PageWrite;
+use crate::shard::view::pages::{LentWrites, PageWrite};
 use crate::shard::{Key, Role, Store, View};
 
 /// The number of pages that one step deletes.
@@ -116,6 +116,6 @@ pub(crate) fn delete_orphans(
     let next_page = first.saturating_add(STEP_PAGE_COUNT).min(page_count);
     let is_last = next_page == page_count;
     let deletions = id.keys(first..next_page, page_count).map(PageWrite::deletion);
-    view.write_pages(&deletions.collect::<Vec<_>>(), &[], None)?;
+    view.write_pages(&deletions.collect::<Vec<_>>(), LentWrites::default(), None)?;
     Ok(if is_last { Deletion::Complete } else { Deletion::Partial(Cursor { version, next_page }) })
 }

@@ -216,7 +216,30 @@ impl Collection<'_> {
     /// Replaces `count` cells at the position of the last search with those of [`NEW`].
     #[inline(always)]
     pub(super) fn edit(&mut self, count: usize) -> Result<()> {
-        if self.edit_leaf(count)? { Ok(()) } else { self.edit_cells(count, count as u64) }
+        if self.edit_leaf(count)? {
+            return Ok(());
+        }
+        self.edit_cells(count, count as u64, self.pager[NEW].count() as u64)
+    }
+
+    /// Like [`Collection::edit`], for cells that leave the [`HEAD`] or the tail of a list or stream. If they do
+    /// not fit into the leaf, they get their own. A split would rewrite that leaf, and leave it half empty.
+    pub(super) fn add_from_end(&mut self, end: usize) -> Result<()> {
+        let [.., (parent, index), (leaf, _)] = self.pager.path[..] else { return self.edit(0) };
+        let key = self.pager[NEW].cell(0)?.key;
+        // A new first child would make the key of the old one count.
+        let needs_separator = key.overflow.is_some() || (end == HEAD && !key.bytes.is_empty());
+        if self.pager[leaf].len() + self.pager[NEW].len() <= NODE_BYTES || needs_separator {
+            return self.edit(0);
+        }
+        let child = self.pager.allocate(self.source)?;
+        let [node, new] = self.pager.pair([child, NEW])?;
+        node.swap(new);
+        let link = self.recount(child)?;
+        self.new_child(Some((child, 0)), link)?;
+        self.pager.path.truncate(self.pager.path.len() - 2);
+        self.pager.path.push((parent, index + usize::from(end != HEAD)));
+        self.edit_cells(0, 0, link.size.into())
     }
 
     /// Like [`Collection::edit`], without copying a page. Returns false, and does nothing, if the shape of
@@ -240,12 +263,12 @@ impl Collection<'_> {
         self.pager.relink_path(growth).map(|()| true)
     }
 
-    /// Like [`Collection::edit`], for cells that stand for `entry_count` entries. If the path ends at
-    /// an inner node, [`NEW`] must be empty.
-    pub(super) fn edit_cells(&mut self, count: usize, entry_count: u64) -> Result<()> {
+    /// Like [`Collection::edit`], for cells of any level. The old ones stand for `removed` entries, and
+    /// the new ones for `added`.
+    pub(super) fn edit_cells(&mut self, count: usize, removed: u64, added: u64) -> Result<()> {
         let (mut frame, index) = self.position();
-        let (part, added) = (self.pager.path[0].0, self.pager[NEW].count());
-        let resize = |size: u32| (u64::from(size) + added as u64).wrapping_sub(entry_count);
+        let part = self.pager.path[0].0;
+        let resize = |size: u32| (u64::from(size) + added).wrapping_sub(removed);
         self.put_new(frame, index..index + count)?;
         self.pager.sizes[part] = intact(resize(self.pager.sizes[part]).try_into().ok())?;
         self.pager.is_changed = true;

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use gridkv_cluster::WallTime;
+use gridkv_cluster::model::edits::{self, Cells};
 use gridkv_cluster::model::field_expiries::{
     EXPIRY_BYTES, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER,
 };
@@ -262,6 +263,55 @@ impl<'a> Fields<'a> {
             needs_wide_index(entry_bytes - splice.old_span.len() + new_len) == is_wide;
         (is_same_width && splice.new_count() > 0).then_some(splice)
     }
+}
+
+/// Records in `log` how [`Fields::write`] has turned `old` into `new`, in time linear in the edits and the
+/// index. Leaves `log` without a base if the format has changed, or if expired fields were dropped.
+pub(super) fn record_edits(
+    old: &[u8],
+    new: &[u8],
+    edits: &[Edit<'_>],
+    now: WallTime,
+    log: &mut edits::Edits,
+) {
+    let [before, after] = [old, new].map(Fields::new);
+    if old.first() != new.first()
+        || old.len().max(new.len()) > edits::OFFSET_MAX
+        || before.is_wide
+        || before.has_expired_field(now)
+    {
+        return;
+    }
+    log.start();
+    let indexes = |fields: &Fields<'_>, name| match fields.search(name) {
+        Ok(index) => index..index + 1,
+        Err(index) => index..index,
+    };
+    // From the end to the start, so that the old offsets stay valid.
+    let changes = edits.iter().rev().map(|it| [&before, &after].map(|of| indexes(of, it.name())));
+    let changes: SmallVec<[_; 4]> = changes.collect();
+    let entries =
+        |added: &Range<usize>| after.entries.get(after.span(added.clone())).unwrap_or_default();
+    if !before.has_expiries() {
+        // The value is a slotted page.
+        for [removed, added] in changes {
+            let (start, bytes) = (after.entry_offset(added.start), entries(&added));
+            log.splice(removed, Cells { start, ends: &after.ends.as_chunks().0[added], bytes });
+        }
+        return;
+    }
+    let entries_at = old.len() - before.entries.len();
+    for [removed, added] in &changes {
+        let span = before.span(removed.clone());
+        log.replace(entries_at + span.start..entries_at + span.end, entries(added));
+    }
+    let [times_at, new_times_at] = [(old, before), (new, after)]
+        .map(|(value, it)| value.len() - it.entries.len() - EXPIRY_BYTES * it.count);
+    for [removed, added] in changes {
+        let [start, end] = [removed.start, removed.end].map(|it| times_at + EXPIRY_BYTES * it);
+        log.replace(start..end, after.expiries[HEADER_EXPIRY_COUNT..][added].as_flattened());
+    }
+    log.replace_changed(0, &old[..times_at], &new[..new_times_at]);
 }
 
 /// An in-place edit of a value: see [`Fields::splice`].

@@ -11,6 +11,7 @@ use gridkv_cluster::{ValueType, Version, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
+use self::edit::record_edits;
 pub use self::edit::{Edit, Splice};
 use self::large::{Selection, Summary};
 pub use self::small::{Field, Fields};
@@ -205,6 +206,14 @@ fn edit_copy(
     } else if remaining >= old_count && scratch.len() > SMALL_HASH_BYTES {
         // A removal does not convert, because it must not need more space.
         write_large_hash(view, key, Fields::new(scratch), expires_at)?;
+    } else if scratch.len() <= SMALL_HASH_BYTES.min(view.value_bytes_max()) {
+        match Fields::new(scratch).record_expiry(expires_at) {
+            // In a cluster, the coordinator evaluates the expiry.
+            Some(at) if at <= now && !view.is_dry_run() => view.remove(key).map(drop),
+            at => view.write_edited(key, ValueType::Hash, scratch, at, |old, log| {
+                record_edits(old, scratch, edits, now, log);
+            }),
+        }?;
     } else {
         write_hash(view, key, scratch, expires_at)?;
     }

@@ -93,6 +93,9 @@ proptest! {
         let mut after = Vec::new();
         prop_assert_eq!(Fields::new(&before).write(&edits, None, Some(now), &mut after), model.len());
         prop_assert!(after == encode(&model, None));
+        let mut log = gridkv_cluster::model::edits::Edits::default();
+        super::record_edits(&before, &after, &edits, now, &mut log);
+        prop_assert!(!log.has_base() || log.produce(&before, &after, &mut Vec::new()));
     }
 
     #[test]

@@ -218,7 +218,8 @@ fn snapshot_finds_the_version_at_its_cut() {
     write_pages(&mut fx, 1);
     let cut = Timestamp::last_of(START);
     for (number, timestamp) in (2..5).zip(cut.0 - 1..) {
-        set(&mut fx.store, KEY, &page(number), timestamp);
+        let (value, version) = (page(number), contract::version(timestamp));
+        fx.store.apply_as_change(&Mutation::new(KEY, Some(&value), version), START).unwrap();
     }
     fx.commit();
     assert_eq!(fx.stats().delta_count, 4);

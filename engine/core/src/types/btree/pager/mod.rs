@@ -312,13 +312,14 @@ impl Pager {
         paced(frames.filter(|it| it.state != State::Clean)).for_each(|it| it.node.own_sealed());
     }
 
-    /// Adds the sealed pages to `writes`, or their edits to `lent` if they are lent. No page can be read
-    /// afterwards.
+    /// Adds the sealed pages to `writes`, or their edits and numbers to `lent` and `numbers` if they are lent.
+    /// No page can be read afterwards.
     #[inline(always)]
     pub(crate) fn take_changes<'p>(
         &'p mut self,
         writes: &mut SmallVec<[PageWrite<'p>; 8]>,
         lent: &mut SmallVec<[LentEdit<'p>; 12]>,
+        numbers: &mut SmallVec<[u32; 12]>,
     ) {
         let is_stored = self.stored_page_count > 0;
         let first_key = if is_stored { self.first_key } else { self.paging.id.page_key(0) };
@@ -329,6 +330,7 @@ impl Pager {
                 State::Changed if was_lent => {
                     let len = frame.edited_bytes + STAMP_BYTES;
                     lent.push(LentEdit { token: frame.token, edits, len });
+                    numbers.push(frame.number);
                     continue;
                 }
                 State::Changed | State::Trunk => Some(frame.node.bytes()),
