@@ -149,6 +149,23 @@ fn subscription_overtakes_a_backlog() {
     assert_eq!(rest, ["22", "message last early", "message quiet late", "pmessage q* quiet late"]);
 }
 
+/// The script writes, and then runs until the channel `stop` has a subscriber.
+#[test]
+fn first_subscriber_sees_a_running_script() {
+    let node = start_with_events(SHAPES[0]);
+    let (mut writer, mut subscriber, mut client) = (node.connect(), node.connect(), node.connect());
+    let script = "redis.call('SET', 'k', 1) \
+                  while redis.call('PUBLISH', 'stop', '') == 0 do for i = 1, 1e5 do end end";
+    writer.send_raw(&encode(&["EVAL", script, "1", "x"]));
+    // Each of these takes an event loop iteration, in which the script advances.
+    (0..5).for_each(|_| assert_eq!(client.cmd("GET k"), Value::Null));
+    subscriber.cmd("SUBSCRIBE __keyspace@0__:k");
+    client.cmd("SUBSCRIBE stop");
+    assert_eq!(writer.reply(), Value::Null);
+    writer.cmd("DEL k");
+    assert_eq!(next_message(&mut subscriber), ["message", "__keyspace@0__:k", "set"]);
+}
+
 #[test]
 fn subscriber_sees_only_readable_keys() {
     let node = start_with_events(SHAPES[1]);

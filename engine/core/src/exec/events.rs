@@ -5,6 +5,7 @@
 //!
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
+//! - A client that subscribes before a write takes effect receives its events, even if it is the first.
 
 use std::collections::VecDeque;
 
@@ -41,6 +42,9 @@ const CLASSES: &[(&str, u8)] = &[
 pub(crate) trait EventSink {
     fn changed_keys(&self) -> &ChangedKeys;
 
+    /// Returns true if other requests can run before the writes take effect.
+    fn commits_later(&mut self) -> bool;
+
     /// Accepts the encoded events of a command whose reply ends `out`.
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>);
 }
@@ -49,6 +53,10 @@ impl EventSink for View {
     #[inline]
     fn changed_keys(&self) -> &ChangedKeys {
         self.changed_keys()
+    }
+
+    fn commits_later(&mut self) -> bool {
+        self.is_task() || self.is_in_batch() || self.is_dry_run()
     }
 
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {
@@ -88,7 +96,8 @@ pub(crate) fn observe<S: EventSink, T: HandlerResult>(
     out: &mut Vec<u8>,
     run: impl FnOnce(&mut S, &mut Vec<u8>) -> T,
 ) -> T {
-    let is_wanted = sink.changed_keys().directory().wants_events()
+    let directory = sink.changed_keys().directory();
+    let is_wanted = (directory.wants_events() || (directory.are_events_enabled() && sink.commits_later()))
         && command.has(Flag::Write)
         // The commands within these have their own events.
         && !command.is_script()
@@ -121,7 +130,7 @@ fn finish(
 
 /// Attaches the event of a forwarded `DEL`, whose result has no room for it, to the empty `reply`.
 pub(crate) fn attach_deletion(changed: &ChangedKeys, key: &[u8], reply: &mut Vec<u8>) {
-    if changed.directory().wants_events() {
+    if changed.directory().wants_events() || changed.directory().are_events_enabled() {
         let mut entries = Vec::new();
         Event { class: b'g', name: b"del", key }.encode(&mut entries);
         published::attach(reply, &entries);

@@ -158,6 +158,10 @@ impl EventSink for KeyOwner<'_> {
         self.shards.changed_keys()
     }
 
+    fn commits_later(&mut self) -> bool {
+        self.shards.by_token(self.token).commits_later()
+    }
+
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {
         self.shards.by_token(self.token).send_events(entries, out);
     }

@@ -268,6 +268,10 @@ impl EventSink for TxnScope<'_> {
         self.view.changed_keys()
     }
 
+    fn commits_later(&mut self) -> bool {
+        self.view.commits_later()
+    }
+
     fn send_events(&mut self, entries: Vec<u8>, _: &mut Vec<u8>) {
         self.published.extend(entries);
     }

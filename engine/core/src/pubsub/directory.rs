@@ -271,6 +271,7 @@ pub struct Directory {
     is_observed: AtomicBool,
     wants_events: AtomicBool,
     wants_new_keys: AtomicBool,
+    are_events_enabled: AtomicBool,
     /// The clients of this node that have sent `MONITOR`.
     monitor_count: AtomicI32,
     watched_keys: KeyFilter,
@@ -403,6 +404,16 @@ impl Directory {
     #[inline]
     pub fn wants_events(&self) -> bool {
         self.wants_events.load(Ordering::Acquire)
+    }
+
+    /// Returns true if keyspace events are enabled on this node, so that a client may subscribe at any time.
+    #[inline]
+    pub(crate) fn are_events_enabled(&self) -> bool {
+        self.are_events_enabled.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_events_enabled(&self, are_enabled: bool) {
+        self.are_events_enabled.store(are_enabled, Ordering::Release);
     }
 
     /// Returns true if a client of any node receives the events of class `n`.

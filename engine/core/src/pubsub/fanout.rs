@@ -13,7 +13,7 @@
 //! - Shared frames take at most [`Limits::shared_bytes`], plus the frames of one run.
 //! - One call of [`Fanout::deliver`] does a bounded amount of work, and always makes progress.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use gridkv_cluster::Instant;
@@ -114,8 +114,8 @@ pub trait Connections<C> {
 enum FanoutStep {
     /// Queues the run with this length, at the current offset of the first batch.
     Run { len: usize, next: u64 },
-    /// Disconnects the subscribers of a channel that has lost a message.
-    Loss { topic: Topic, next: u64 },
+    /// Disconnects the subscribers of a channel that has lost a message of this version.
+    Loss { topic: Topic, version: u64, next: u64 },
 }
 
 /// The encodings of the current run, each created for the first subscriber that needs it.
@@ -150,7 +150,7 @@ pub struct Fanout<C> {
     offset: usize,
     /// Channels that have lost a message. They are handled before any further run, so no subscriber
     /// sees a gap.
-    lossy_topics: BTreeSet<Topic>,
+    lossy_topics: BTreeMap<Topic, u64>,
     task: Option<FanoutStep>,
     encoder: Encoder,
 }
@@ -366,7 +366,7 @@ impl<C: Copy> Fanout<C> {
             budget,
             batches: VecDeque::new(),
             offset: 0,
-            lossy_topics: BTreeSet::new(),
+            lossy_topics: BTreeMap::new(),
             task: None,
             encoder: Encoder::default(),
         }
@@ -374,7 +374,10 @@ impl<C: Copy> Fanout<C> {
 
     /// Accepts the messages and losses of a batch. The driver handles its other parts.
     pub fn on_delivery(&mut self, mut delivery: Delivery) {
-        self.lossy_topics.extend(std::mem::take(&mut delivery.lossy_topics));
+        for (topic, version) in std::mem::take(&mut delivery.lossy_topics) {
+            let latest = self.lossy_topics.entry(topic).or_default();
+            *latest = version.max(*latest);
+        }
         if !delivery.messages.is_empty() {
             self.batches.push_back(delivery);
         }
@@ -409,7 +412,9 @@ impl<C: Copy> Fanout<C> {
                     self.on_events_lost(connections);
                     None
                 }
-                FanoutStep::Loss { topic, next } => self.report_loss(topic, next, connections),
+                FanoutStep::Loss { topic, version, next } => {
+                    self.report_loss(topic, version, next, connections)
+                }
             };
             self.enforce_limit(limits, connections);
             if self.budget.is_spent() {
@@ -419,8 +424,8 @@ impl<C: Copy> Fanout<C> {
     }
 
     fn next_task(&mut self) -> Option<FanoutStep> {
-        if let Some(topic) = self.lossy_topics.pop_first() {
-            return Some(FanoutStep::Loss { topic, next: 0 });
+        if let Some((topic, version)) = self.lossy_topics.pop_first() {
+            return Some(FanoutStep::Loss { topic, version, next: 0 });
         }
         let (_, messages) = self.batches.front()?.messages_at(self.offset);
         Some(FanoutStep::Run { len: run_len(messages), next: 0 })
@@ -468,11 +473,12 @@ impl<C: Copy> Fanout<C> {
     fn report_loss(
         &mut self,
         topic: Topic,
+        version: u64,
         next: u64,
         connections: &mut impl Connections<C>,
     ) -> Option<FanoutStep> {
         let channel = (topic.kind, &topic.name[..]);
-        let next = self.subscriptions.visit(channel, u64::MAX, next, |recipient| {
+        let next = self.subscriptions.visit(channel, version, next, |recipient| {
             let reason = match recipient.matches.as_deref() {
                 None => Some(Disconnect::SlowPatterns),
                 Some(matches) => (!matches.is_empty()).then_some(Disconnect::MissedMessages),
@@ -486,7 +492,7 @@ impl<C: Copy> Fanout<C> {
             !self.budget.is_spent()
         });
         self.budget.add(DELIVERY_WORK);
-        Some(FanoutStep::Loss { next: next?, topic })
+        Some(FanoutStep::Loss { next: next?, topic, version })
     }
 
     /// Disconnects the subscribers with the most costly backlogs until the shared frames are within

@@ -176,8 +176,8 @@ pub struct Delivery {
     pub changes: Vec<u8>,
     /// Mail for individual clients.
     pub redirects: Vec<Redirect>,
-    /// The channels for which a message to this core was dropped.
-    pub lossy_topics: BTreeSet<Topic>,
+    /// The channels for which a message to this core was dropped, with the version of the last.
+    pub lossy_topics: BTreeMap<Topic, u64>,
     /// The connections whose blocking commands must be retried.
     pub woken: BTreeSet<u64>,
     /// True if any key may have changed.
@@ -247,7 +247,7 @@ impl Outbox {
         if self.bytes() <= limits.bytes {
             self.reserve.reset();
         } else if !self.reserve.admit((kind, channel), payload.len(), limits.reserve_bytes) {
-            self.batch.lossy_topics.insert(Topic { kind, name: channel.to_vec() });
+            self.batch.lossy_topics.insert(Topic { kind, name: channel.to_vec() }, version);
             return work;
         }
         if self.batch.versions.last().is_none_or(|(_, last)| *last != version) {
@@ -543,9 +543,10 @@ impl Router {
     }
 
     /// Returns true once the fan-out of this core has processed all messages of `generation`. While it is
-    /// behind, only the messages of `publisher` count. Call it in each event loop iteration until then.
-    pub fn poll_delivered(&self, generation: Generation, publisher: Publisher) -> bool {
-        let awaited = if self.is_behind() { publisher.last_local } else { Some(generation) };
+    /// behind, only those of `publisher` count, if one is given. Call it in each event loop iteration until then.
+    pub fn poll_delivered(&self, generation: Generation, publisher: Option<Publisher>) -> bool {
+        let awaited =
+            publisher.filter(|_| self.is_behind()).map_or(Some(generation), |it| it.last_local);
         awaited.is_none_or(|it| self.outboxes[self.core].backlog.generations.poll_drained(it))
     }
 

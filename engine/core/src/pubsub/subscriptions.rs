@@ -218,7 +218,7 @@ impl<C: Copy> Subscriptions<C> {
             let channels = &mut self.channels[kind as usize];
             channels.entry(name.to_vec()).or_default().insert(client, (connection, since));
         }
-        self.set_event_flags(self.event_flags);
+        self.update_event_topics();
         Ok(())
     }
 
@@ -267,7 +267,7 @@ impl<C: Copy> Subscriptions<C> {
         if subscriber.names.iter().all(BTreeMap::is_empty) {
             self.subscribers.remove(&client);
         }
-        self.set_event_flags(self.event_flags);
+        self.update_event_topics();
     }
 
     /// Starts a new [`WORK_INTERVAL`] if the current one is over.
@@ -285,15 +285,26 @@ impl<C: Copy> Subscriptions<C> {
         self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeMap::len))
     }
 
+    /// Returns true if a keyspace event can match a subscription of a client.
+    pub(crate) fn receives_events(&self, client: u64) -> bool {
+        self.wants_events && self.event_clients.contains(&client)
+    }
+
     /// Returns the number of clients with subscriptions.
     pub fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
-    /// Selects the keyspace events that clients receive. They are generated only while a
-    /// subscription can match them.
+    /// Selects the keyspace events that clients receive. A write that takes effect at once has events
+    /// only while a subscription can match them.
     pub fn set_event_flags(&mut self, flags: EventFlags) {
         self.event_flags = flags;
+        self.directory.set_events_enabled(flags.is_enabled());
+        self.update_event_topics();
+    }
+
+    fn update_event_topics(&mut self) {
+        let flags = self.event_flags;
         let wants_events = flags.is_enabled() && !self.event_clients.is_empty();
         let wants_new_keys = wants_events && flags.has(b'n');
         let new_keys = Topic { name: directory::NEW_KEYS_NAME.into(), ..events::TOPIC };

@@ -317,7 +317,7 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
     router.invalidate(Some(b"entries"));
     let second = take_deliveries(&mut router);
-    assert_eq!(second[0].lossy_topics, BTreeSet::from([channel(0)]));
+    assert_eq!(second[0].lossy_topics, [(channel(0), router.directory().version())].into());
     assert!(!second[0].invalidates_all);
     drop((first, second));
     assert!(router.has_work(WallTime::EPOCH) && router.poll_decongested());

@@ -61,8 +61,10 @@ impl<H: Host> Session<H> {
         if self.held.as_ref().is_some_and(|it| !it.messages.is_empty()) {
             return Some(Pause::AwaitsReplies);
         }
-        // A new subscription does not receive them, so it is not worth a long wait.
-        if matches!(command.run, Run::Subscribe(_)) && host.router().is_behind() {
+        // If the change cannot lose one, it is not worth a long wait.
+        let is_harmless =
+            matches!(command.run, Run::Subscribe(_)) || self.client.subscription_counts == [0; _];
+        if is_harmless && host.router().is_behind() {
             host.router_mut().send_events();
             self.earlier_messages = None;
             return None;
@@ -72,12 +74,15 @@ impl<H: Host> Session<H> {
         self.earlier_messages.take_if(|it| {
             it.are_delivered && !(follows_change && it.received_bytes == received_bytes)
         });
+        // Events are not attributed to the client that has caused them.
+        let has_events = host.subscriptions().receives_events(self.client.id);
+        let own = (!has_events).then_some(self.publisher);
         let earlier = self.earlier_messages.get_or_insert_with(|| EarlierMessages {
             generation: host.router_mut().generation(),
             received_bytes,
             are_delivered: false,
         });
-        earlier.are_delivered = host.router().poll_delivered(earlier.generation, self.publisher);
+        earlier.are_delivered = host.router().poll_delivered(earlier.generation, own);
         (!earlier.are_delivered).then_some(Pause::Yield)
     }
 
