@@ -88,7 +88,7 @@ impl Sweep {
         let has_work = |shard: &Shard| {
             shard.owners.has_suspects()
                 || shard.has_new_reclamation()
-                || (shard.string_to_page.is_some() && !self.is_paging)
+                || (shard.partial_loads.candidate.is_some() && !self.is_paging)
         };
         let has_steps = !self.ready.is_empty() || shards.iter().any(has_work);
         let is_due = (has_steps && self.running_count < STEP_COUNT_MAX)
@@ -149,7 +149,7 @@ impl Core {
         }
         if !self.sweep.is_paging {
             let may_page = |it: &Shard| self.replication.is_none() && !it.is_low_on_space();
-            let take = |it: &mut Shard| it.string_to_page.take().filter(|_| may_page(it));
+            let take = |it: &mut Shard| it.partial_loads.candidate.take().filter(|_| may_page(it));
             let key = self.shards.iter_mut().find_map(take);
             if key.is_some() {
                 self.sweep.is_paging = true;
@@ -252,7 +252,7 @@ impl Job for SweepJob {
 
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let next = match (self.next, outcome, self.step) {
-            // After a failure, the next read from disk requests it again.
+            // After a failure, further reads from disk request it again.
             (.., Step::Page) => Next::NextString,
             (Ok(next @ Next::Nothing), ..) | (Ok(next), Ok(()), _) => next,
             // The slot may have left this node.

@@ -50,6 +50,7 @@ pub(crate) use self::flush::flush_write;
 use self::indexes::Indexes;
 use self::indexes::absences::Absences;
 use self::indexes::large_keys::LargeKeys;
+use self::indexes::partial_loads::PartialLoads;
 pub use self::key::Key;
 use self::owners::Owners;
 pub use self::shards::{Layout, RolledLogs, Shards, roll_logs};
@@ -94,8 +95,7 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     budget: WorkBudget,
     pub(crate) owners: Rc<Owners>,
-    /// The last long string that had to be loaded for a small part. The sweep moves it into pages.
-    pub(crate) string_to_page: Option<Vec<u8>>,
+    pub(crate) partial_loads: PartialLoads,
     large_keys: Rc<RefCell<LargeKeys>>,
     pub(crate) absences: Rc<Absences>,
     pauses: durability::Pauses,
@@ -198,7 +198,7 @@ impl Shard {
             longest_value,
             budget,
             owners: Rc::default(),
-            string_to_page: None,
+            partial_loads: PartialLoads::default(),
             large_keys: Rc::default(),
             absences: Rc::default(),
             flush: flush::FlushState::default(),

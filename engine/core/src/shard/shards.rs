@@ -7,7 +7,6 @@ use gridkv_storage::replica::BACKLOG_BYTES_MAX;
 use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
 
-use super::view::Joined;
 use super::{Shard, ShardOptions, Store, View};
 use crate::account::WorkBudget;
 use crate::error::Halt;
@@ -270,9 +269,7 @@ impl Shards {
     pub(crate) fn tick(&mut self, now: Instant) {
         for view in self.views() {
             view.store().shard.tick(now);
-            if !view.joined.bytes.is_empty() {
-                view.joined = Joined::default();
-            }
+            view.joined.current = None;
         }
     }
 

@@ -1,6 +1,6 @@
 //! Strings. One that is longer than 32 KiB is stored in pages from its first partial change on, so that a
 //! small read or change costs the same at any length. A standalone node also converts a very long one in
-//! the background if it had to be loaded from disk for a small part.
+//! the background if it keeps being loaded from disk for a small part.
 //!
 //! ```text
 //!   metadata | length, 8 |        key | chunk number, 4 |        value | CHUNK_BYTES of the string |
@@ -29,7 +29,6 @@ use super::btree::pager::PageSource;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Halt, Result};
 use crate::root::{Kind, Paging};
-use crate::shard::view::Joined;
 use crate::shard::view::suspension::STEP_WORK;
 use crate::shard::{Key, View, parse_integer};
 
@@ -298,31 +297,30 @@ impl View {
         let Some(root @ Record { version, expires_at, .. }) = self.peek(key)? else {
             return Ok(None);
         };
-        let source = Paging::of(root).filter(|_| is_stored).map(|it| (it.id, version));
-        if source.is_some() && source == self.joined.source {
-            self.budget().add(self.joined.bytes.len());
+        let origin = Paging::of(root).filter(|_| is_stored).map(|it| (it.id, version));
+        if self.joined.select(origin) {
+            self.budget().add(self.joined.bytes().len());
         } else {
             let mut bytes = Vec::new();
-            self.joined = Joined::default();
             self.read_pages(key, |value| value.copy_to(0..usize::MAX, &mut bytes))?;
-            self.joined = Joined { bytes: bytes.into(), source };
+            self.joined.insert(origin, bytes);
         }
-        let value = &self.joined.bytes;
+        let value = self.joined.bytes();
         self.on_long_value(value.len());
         Ok(Some(Record { value, value_type: ValueType::String, version, expires_at }))
     }
 
-    /// Returns a copy of a string in pages, which all readers of one event loop iteration share. Fails with
-    /// [`Error::WrongType`] for another collection.
-    pub(crate) fn share_pages(&mut self, key: Key<'_>) -> Result<Bytes> {
+    /// Reads a string in pages. Returns it if a reply may refer to it; otherwise [`View::reread`] has it.
+    /// Fails with [`Error::WrongType`] for another collection.
+    pub(crate) fn share_pages(&mut self, key: Key<'_>) -> Result<Option<Bytes>> {
         self.join_pages(key)?;
-        Ok(self.joined.bytes.clone())
+        Ok(self.joined.share())
     }
 
     /// Returns again the value that [`View::read`] has just found, without counting an access.
     pub(crate) fn reread(&mut self, key: Key<'_>) -> Result<&[u8]> {
         if self.peek(key)?.as_ref().is_some_and(is_paged_string) {
-            return Ok(&self.joined.bytes);
+            return Ok(self.joined.bytes());
         }
         Ok(self.peek(key)?.map_or(&[], |record| record.value))
     }
@@ -363,8 +361,8 @@ impl View {
         self.edit_string(key, |value, _| read(value))
     }
 
-    /// Like [`View::read_part`], for about `len` bytes. If that has to load a much longer record, the sweep
-    /// moves it into pages.
+    /// Like [`View::read_part`], for about `len` bytes. If that keeps loading a much longer record, the
+    /// sweep moves it into pages.
     #[inline]
     pub(crate) fn read_bytes<T, E: From<Halt>>(
         &mut self,
@@ -387,7 +385,7 @@ impl View {
             if shard.is_on_disk(key)
                 && shard.store_mut().bytes_on_disk(key.token, key.bytes) > bytes_max
             {
-                shard.string_to_page = Some(key.bytes.to_vec());
+                shard.partial_loads.record(key);
             }
         }
     }

@@ -10,6 +10,7 @@
 
 pub mod absences;
 pub mod large_keys;
+pub(super) mod partial_loads;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;

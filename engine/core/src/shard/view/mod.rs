@@ -9,6 +9,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod dry_run;
+mod joined;
 mod lent_pages;
 mod once;
 mod options;
@@ -24,13 +25,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use bytes::Bytes;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
 use gridkv_storage::{Durability, Stats, Storage};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
+use self::joined::Joined;
 pub use self::once::RequestId;
 pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
 use self::suspension::{Copies, STEP_WORK, TimeSlice};
@@ -39,7 +40,6 @@ use super::{Key, Role, Shard, ShardOptions, Store};
 use crate::account::WorkBudget;
 use crate::error::{Error, Halt, Result, Wait, try_map_all};
 use crate::pubsub::changed::ChangedKeys;
-use crate::root::Id;
 use crate::wait::Completed;
 
 #[expect(clippy::large_enum_variant, reason = "the large one is on the path of every request")]
@@ -100,14 +100,6 @@ pub(crate) struct TaskPool {
     pub(crate) long_count: Rc<()>,
     #[expect(clippy::vec_box, reason = "the boxes move into coroutines")]
     pub(crate) spare: Vec<Box<View>>,
-}
-
-/// A copy of the last string in pages that was read as a whole, until the next event loop iteration.
-#[derive(Default)]
-pub(crate) struct Joined {
-    pub(crate) bytes: Bytes,
-    /// The pages and the version of its root, unless that is not committed.
-    pub(crate) source: Option<(Id, Version)>,
 }
 
 /// The keys of one shard, as a closure sees them. Not `Send`: it stays on its core.
