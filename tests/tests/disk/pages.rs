@@ -245,7 +245,7 @@ fn partial_read_pages_a_string_on_disk() {
     let (program, mut client) = start(&data, "file");
     let mut watcher = program.connect();
     watcher.cmd_ok("WATCH s");
-    // The value exceeds the cache, so each read of the whole record goes to the disk.
+    // The value exceeds the cache, so each read of the whole record goes to the disk, until it has pages.
     wait_for("a page is cached", || {
         let read_count = program.metric("gridkv_wal_reads_total");
         assert_eq!(client.cmd_text("GETBIT s 15"), "1");

@@ -264,7 +264,14 @@ impl Transaction {
 
     /// Returns the arguments of a request, including the command name.
     pub fn args(&self, index: usize) -> Args<'_> {
-        self.args_from(index, 0).collect()
+        let first = index.checked_sub(1).map_or(0, |previous| self.requests[previous].args_end);
+        let mut start = first.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        let ends = &self.ends[first..self.requests[index].args_end];
+        let mut args = Args::with_capacity(ends.len());
+        for &end in ends {
+            args.push(&self.bytes[std::mem::replace(&mut start, end)..end]);
+        }
+        args
     }
 
     /// Like [`Transaction::args`], from position `start` on.

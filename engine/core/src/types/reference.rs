@@ -10,6 +10,7 @@
 //! The reference is the metadata of the collection. If it is empty, members are stored as they are.
 
 use arrayvec::ArrayVec;
+use smallvec::SmallVec;
 
 use super::Buffer;
 use super::btree::Collection;
@@ -18,6 +19,9 @@ use crate::error::{Error, Result};
 /// A shorter first member would rarely repay the code.
 const BYTES_MIN: usize = 4;
 const BYTES_MAX: usize = 32;
+
+/// The key of a member in a tree. It is short enough to be moved without a call.
+pub(super) type MemberKey = SmallVec<[u8; 64]>;
 
 #[derive(Default)]
 pub(super) struct Reference(ArrayVec<u8, BYTES_MAX>);
@@ -37,14 +41,13 @@ impl Reference {
         Self::of(collection)
     }
 
-    /// Returns `head`, followed by the encoded member.
+    /// Returns `head`, which is a hash or a score, followed by the encoded member.
     #[inline(always)]
-    pub(super) fn encode(&self, head: &[u8], member: &[u8]) -> Buffer {
-        let (len, code) = self.split(member);
-        let mut key = Buffer::from_slice(head);
-        if let Some(code) = code {
-            key.push(code);
-        }
+    pub(super) fn encode(&self, head: &[u8], member: &[u8]) -> MemberKey {
+        let ((len, code), mut start) = (self.split(member), [0; _]);
+        start[..head.len()].copy_from_slice(head);
+        start[head.len()] = code.unwrap_or(0);
+        let mut key = MemberKey::from_buf_and_len(start, head.len() + usize::from(code.is_some()));
         key.extend_from_slice(&member[len..]);
         key
     }

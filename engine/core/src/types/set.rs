@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::btree::node::key_prefix;
 use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
-use super::reference::Reference;
+use super::reference::{MemberKey, Reference};
 use super::{Buffer, take, try_visit};
 use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Halt, Result};
@@ -32,8 +32,8 @@ pub(super) fn hash(member: &[u8]) -> [u8; 4] {
     ((xxh3_64(member) >> 32) as u32).to_be_bytes()
 }
 
-#[inline]
-pub(super) fn member_key(reference: &Reference, member: &[u8]) -> Buffer {
+#[inline(always)]
+pub(super) fn member_key(reference: &Reference, member: &[u8]) -> MemberKey {
     reference.encode(&hash(member), member)
 }
 

@@ -13,7 +13,7 @@ use arrayvec::ArrayVec;
 
 use super::btree::node::intact;
 use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
-use super::reference::Reference;
+use super::reference::{MemberKey, Reference};
 use super::set::{MEMBERS, Members, Strings, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
 use crate::coroutine::{paced, sort_by};
@@ -41,8 +41,8 @@ fn encode_score(score: f64) -> ArrayVec<u8, 8> {
     value
 }
 
-#[inline]
-fn order_key(reference: &Reference, member: &[u8], score: f64) -> Buffer {
+#[inline(always)]
+fn order_key(reference: &Reference, member: &[u8], score: f64) -> MemberKey {
     reference.encode(&to_ordered(score).to_be_bytes(), member)
 }
 

@@ -85,7 +85,8 @@ impl Summary {
         }
         self.bytes.extend_from_slice(&[0; Self::HEADER_BYTES]);
         let start = self.bytes.len();
-        for (index, part) in parts.into_iter().enumerate() {
+        // A `for` loop over chained iterators would be several times slower.
+        parts.into_iter().enumerate().for_each(|(index, part)| {
             let free_bytes = start + ARGUMENT_BYTES_MAX - self.bytes.len();
             let space_bytes = usize::from(index > 0);
             if free_bytes > 0 {
@@ -93,7 +94,7 @@ impl Summary {
                 self.bytes.extend_from_slice(&part[..part.len().min(free_bytes - space_bytes)]);
             }
             len += space_bytes + part.len();
-        }
+        });
         let [retained_len, ..] = (self.bytes.len() - start).to_le_bytes();
         let [a, b, c, d] = u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes();
         self.bytes[start - Self::HEADER_BYTES..start].copy_from_slice(&[a, b, c, d, retained_len]);

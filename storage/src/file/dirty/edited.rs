@@ -13,6 +13,7 @@ use super::{Dirty, delta_record_bytes, fits_image};
 use crate::backend::{LentEdit, LentEdits, LogPosition, Records as _, apply_admitted};
 use crate::disk::{Disk, FileId};
 use crate::file::format::attachments;
+use crate::file::index::{KeyId, RecordMeta};
 use crate::file::log::Wal;
 use crate::file::{FileStorage, is_expired};
 
@@ -178,32 +179,49 @@ impl<D: Disk> FileStorage<D> {
         if !is_worthwhile || body.len() > body_bytes_max {
             return false;
         }
-        let dirty = self.dirty.get(token, key).map(|it| (it.key_id, Some(it.meta)));
-        // Commands see a record of an old format without its prefix.
-        let stored = || self.peek(token, key, self.now).record().ok().flatten();
-        if mutation.value_type != ValueType::Collection
-            && stored().is_none_or(|it| it.value_type != mutation.value_type)
-        {
+        if is_expired(mutation.expires_at, self.now) {
             return false;
         }
-        let (key_id, old) = dirty.unwrap_or_else(|| self.locate(token, key));
-        let Some(old) = old.filter(|it| it.is_live(self.now)) else { return false };
-        if is_expired(mutation.expires_at, self.now)
-            || !self.allows_delta(token, key_id, &old, value.len())
-        {
-            return false;
-        }
+        // Commands see a record of an old format without its prefix, so its type must match.
+        let (key_id, old) = match self.dirty.get(token, key) {
+            Some(it)
+                if it.value_type == mutation.value_type
+                    && it.meta.is_live(self.now)
+                    && fits_image(&it.meta, value.len())
+                    && !self.log.is_short() =>
+            {
+                (it.key_id, it.meta)
+            }
+            Some(_) => return false,
+            None => {
+                let Some(clean) = self.begin_chain(token, mutation) else { return false };
+                clean
+            }
+        };
         assert!(mutation.version > old.version, "an admitted write is the newest");
         self.evictor.record_access(token, self.now);
-        if dirty.is_none() {
-            self.make_dirty(token, key_id, &old, mutation);
-        }
         self.finish_change(token, body.len(), |dirty| dirty.set(mutation));
         let mut builder = std::mem::take(&mut self.delta);
         self.append_delta((token, key_id.fingerprint), mutation, builder.finish(old.version, body));
         builder.clear();
         self.delta = builder;
         true
+    }
+
+    /// Makes the clean record that `mutation` edits dirty, and returns it. Returns `None` if it needs an image.
+    fn begin_chain(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+    ) -> Option<(KeyId, RecordMeta)> {
+        let (key_id, old) = self.locate(token, mutation.key);
+        let (old, len) = (old.filter(|it| it.is_live(self.now))?, mutation.value?.len());
+        let stored = || self.peek(token, mutation.key, self.now).record().ok().flatten();
+        let has_type = mutation.value_type == ValueType::Collection
+            || stored()?.value_type == mutation.value_type;
+        (has_type && self.allows_delta(token, key_id, &old, len)).then_some(())?;
+        self.make_dirty(token, key_id, &old, mutation);
+        Some((key_id, old))
     }
 
     /// Logs the attachments with the last one, whose record has this token, as their carrier.

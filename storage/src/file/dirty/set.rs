@@ -77,13 +77,16 @@ impl Dirty {
         Record { value: &self.value, value_type: self.value_type, version, expires_at }
     }
 
-    #[inline]
+    #[inline(always)]
     fn has_key(&self, key: &[u8]) -> bool {
-        // A comparison of fixed length needs no call.
-        match <&[u8; PAGE_KEY_BYTES]>::try_from(key) {
-            Ok(key) => <&[u8; PAGE_KEY_BYTES]>::try_from(&self.key[..]).is_ok_and(|it| it == key),
-            Err(_) => *self.key == *key,
+        const { assert!(PAGE_KEY_BYTES <= 2 * 16) };
+        // Two blocks of a fixed length cover the key of a page, and need no call.
+        let own = &self.key[..];
+        if key.len() == PAGE_KEY_BYTES && own.len() == PAGE_KEY_BYTES {
+            return key.first_chunk::<16>() == own.first_chunk()
+                && key.last_chunk::<16>() == own.last_chunk();
         }
+        own == key
     }
 
     pub(in crate::file) fn payload_bytes(&self) -> usize {
@@ -125,7 +128,7 @@ impl Dirty {
     /// Returns the value, with room for `len` bytes. Doubling would waste much of the budget.
     #[inline(always)]
     pub(in crate::file) fn value_mut(&mut self, len: usize) -> &mut Vec<u8> {
-        if Rc::get_mut(&mut self.value).is_none_or(|it| len > it.capacity()) {
+        if Rc::strong_count(&self.value) > 1 || len > self.value.capacity() {
             self.reallocate(len);
         }
         Rc::get_mut(&mut self.value).expect("the value is not shared")

@@ -48,9 +48,8 @@ impl<'a> PageWrite<'a> {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LentWrites<'a> {
     pub(crate) edits: &'a [LentEdit<'a>],
-    pub(crate) id: Id,
-    /// The page number for each of the edits.
-    pub(crate) numbers: &'a [u32],
+    /// The key of each page. Only a transaction needs them.
+    pub(crate) keys: &'a [PageKey],
 }
 
 /// Like [`PageWrite`], for the root of a collection.
@@ -88,19 +87,29 @@ impl View {
     }
 
     /// Returns a page and its token if the store lends it. See [`gridkv_storage::Records::lend`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lend_page(&mut self, key: &PageKey) -> Option<(Token, Rc<Vec<u8>>)> {
         let (shard, key) = (self.shard().filter(|it| it.has_log())?, self.page_key(key));
         // If the time slice is exhausted, the read that follows reports it.
-        let is_edited =
-            matches!(&self.overlay, Some(Overlay::WriteSet(it)) if it.lent.position(key).is_some());
-        if self.slice.work_left <= PAGE_WORK || is_edited || self.is_in_overlay(key) {
+        if self.slice.work_left <= PAGE_WORK || (self.overlay.is_some() && self.may_be_changed(key))
+        {
             return None;
         }
         let page = Rc::clone(shard.replica.store().lend(key.token, key.bytes)?);
         self.budget.add(LENT_PAGE_WORK + page.len() / 4);
         self.slice.work_left -= PAGE_WORK;
         Some((key.token, page))
+    }
+
+    pub(crate) const fn is_in_transaction(&self) -> bool {
+        matches!(self.overlay, Some(Overlay::WriteSet(_)))
+    }
+
+    /// Returns true if the view may have another version of a page than the store.
+    #[inline(never)]
+    fn may_be_changed(&self, key: Key<'_>) -> bool {
+        self.is_in_overlay(key)
+            || matches!(&self.overlay, Some(Overlay::WriteSet(it)) if it.lent.position(key).is_some())
     }
 
     /// Returns true if [`Self::write_pages`] can take the edits of lent pages. The arguments are as in
@@ -168,7 +177,37 @@ impl View {
 
     /// Writes or deletes hidden records and a root, either all or none. `lent` must be empty unless
     /// [`Self::accepts_lent`].
+    #[inline]
     pub(crate) fn write_pages(
+        &mut self,
+        pages: &[PageWrite<'_>],
+        lent: LentWrites<'_>,
+        root: Option<RootWrite<'_>>,
+    ) -> Result<()> {
+        match root {
+            Some(root @ RootWrite { edits: Some(_), .. })
+                if pages.is_empty() && self.overlay.is_none() =>
+            {
+                self.commit_edits(root, lent.edits)
+            }
+            _ => self.write_records(pages, lent, root),
+        }
+    }
+
+    /// The common case of [`Self::write_pages`]: only edits, outside a transaction.
+    fn commit_edits(&mut self, root: RootWrite<'_>, records: &[LentEdit<'_>]) -> Result<()> {
+        let len = root.mutation.value.map_or(0, <[u8]>::len);
+        self.budget.add(len);
+        self.on_long_value(len);
+        let version = if records.is_empty() { Version::ZERO } else { self.next_version() };
+        let write = [(root.token, Mutation { version: self.next_version(), ..root.mutation })];
+        let store = self.source.store();
+        store.admit(&write, self.role)?;
+        store.apply_edited(&write, &[root.edits], LentEdits { version, records });
+        Ok(())
+    }
+
+    fn write_records(
         &mut self,
         pages: &[PageWrite<'_>],
         lent: LentWrites<'_>,
@@ -209,10 +248,12 @@ impl View {
             write.version = self.next_version();
         }
         if let Some(Overlay::WriteSet(set)) = &mut self.overlay {
-            let first_key = lent.id.page_key(0);
-            for (edit, number) in lent.edits.iter().zip(lent.numbers) {
-                set.lent.push(Id::sibling_key(first_key, *number), edit);
-            }
+            assert_eq!(
+                lent.edits.len(),
+                lent.keys.len(),
+                "a transaction knows the keys of its pages"
+            );
+            lent.edits.iter().zip(lent.keys).for_each(|(edit, key)| set.lent.push(*key, edit));
         }
         if self.overlay.is_some() {
             // A write that is rejected here fails the whole transaction.

@@ -68,6 +68,8 @@ impl KeyWrite {
 pub(crate) struct WriteSet {
     /// One for each key, in the order of their first use.
     entries: Vec<Entry>,
+    /// Has the bit `n % 64` set if an entry may have the token `n`.
+    token_bits: u64,
     /// The positions of the entries from [`UNINDEXED_COUNT_MAX`] on.
     index: HashTable<usize>,
     /// The tokens and positions of the first entries. Only a scan adds them.
@@ -125,8 +127,12 @@ const fn index_hash(token: Token) -> u64 {
 }
 
 impl WriteSet {
-    #[inline]
+    #[inline(always)]
     fn position(&self, key: Key<'_>) -> Option<usize> {
+        if self.token_bits >> (key.token.0 % 64) & 1 == 0 { None } else { self.search(key) }
+    }
+
+    fn search(&self, key: Key<'_>) -> Option<usize> {
         let matches = |entry: &Entry| entry.token == key.token && *entry.key == *key.bytes;
         let unindexed = self.entries.iter().take(UNINDEXED_COUNT_MAX).position(matches);
         unindexed.or_else(|| {
@@ -144,6 +150,7 @@ impl WriteSet {
             let rehash = |at: &usize| index_hash(self.entries[*at].token);
             self.index.insert_unique(index_hash(entry.token), self.entries.len(), rehash);
         }
+        self.token_bits |= 1 << (entry.token.0 % 64);
         self.entries.push(entry);
         None
     }
@@ -237,6 +244,7 @@ impl WriteSet {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
         self.entries.drain(..).for_each(|entry| _ = Entry::recycle(Some(entry), &mut self.spare));
         self.index.clear();
+        self.token_bits = 0;
         self.lent.truncate(0);
         if !self.ordered.is_empty() {
             self.ordered.clear();

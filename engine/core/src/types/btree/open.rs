@@ -32,6 +32,7 @@ struct Buffers {
     root: Vec<u8>,
     root_edits: Edits,
     owner: Vec<u8>,
+    lent_keys: Vec<PageKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -273,7 +274,7 @@ fn write_collection(
     kind: Kind,
     expires_at: Option<WallTime>,
     content_version: Option<Version>,
-    Buffers { pager, root, root_edits, owner }: &mut Buffers,
+    Buffers { pager, root, root_edits, owner, lent_keys }: &mut Buffers,
 ) -> Result<()> {
     view.check_sizes(key, &[])?;
     let sealed = pager.seal();
@@ -314,12 +315,16 @@ fn write_collection(
     }
     let Paging { id, page_count, bytes, .. } = pager.paging;
     let (has_trunks, has_grown) = (pager.has_trunks(), page_count != pager.stored_page_count);
-    let (mut pages, mut lent, mut numbers) = (SmallVec::new(), SmallVec::new(), SmallVec::new());
+    lent_keys.clear();
+    if sealed.has_lent && view.is_in_transaction() {
+        lent_keys.extend(pager.lent_keys());
+    }
+    let (mut pages, mut lent) = (SmallVec::new(), SmallVec::new());
     if !orphans.is_empty() {
         // A commit that is applied in steps must free their memory first.
         pages.extend(orphans);
     }
-    pager.take_changes(&mut pages, &mut lent, &mut numbers);
+    pager.take_changes(&mut pages, &mut lent);
     if bytes == 0 && !has_trunks {
         pages.push(PageWrite::deletion(id.owner_key()));
     } else if has_grown || view.leader_slot().is_some() {
@@ -327,7 +332,7 @@ fn write_collection(
         Owner { root_key: key.bytes, page_count }.encode(owner);
         pages.push(PageWrite::whole(id.owner_key(), Some(owner)));
     }
-    view.write_pages(&pages, LentWrites { edits: &lent, id, numbers: &numbers }, root)
+    view.write_pages(&pages, LentWrites { edits: &lent, keys: lent_keys }, root)
 }
 
 /// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.

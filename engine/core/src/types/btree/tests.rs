@@ -120,7 +120,7 @@ impl Store {
             pager.own_sealed();
         }
         let (id, mut writes, mut lent) = (pager.paging.id, SmallVec::new(), SmallVec::new());
-        pager.take_changes(&mut writes, &mut lent, &mut SmallVec::new());
+        pager.take_changes(&mut writes, &mut lent);
         for LentEdit { token, edits, len } in lent {
             let page = self.pages.get_mut(&id.page_key(token.0.try_into().unwrap())).unwrap();
             assert!(edits.apply(page).is_some() && page.len() == len);

@@ -288,7 +288,11 @@ pub(super) fn record_edits(
         Err(index) => index..index,
     };
     // From the end to the start, so that the old offsets stay valid.
-    let changes = edits.iter().rev().map(|it| [&before, &after].map(|of| indexes(of, it.name())));
+    let changes = edits.iter().rev().map(|edit| {
+        let removed = indexes(&before, edit.name());
+        let is_replacement = edits.len() == 1 && before.count == after.count;
+        [removed.clone(), if is_replacement { removed } else { indexes(&after, edit.name()) }]
+    });
     let changes: SmallVec<[_; 4]> = changes.collect();
     let entries =
         |added: &Range<usize>| after.entries.get(after.span(added.clone())).unwrap_or_default();

@@ -161,7 +161,6 @@ pub(crate) struct Pager {
     number_bits: u64,
     /// The frames from [`FIRST_INDEXED`] on.
     by_number: FxHashMap<u32, usize>,
-    /// Empty unless the nodes track their edits.
     stored_root: StoredRoot,
     pub(crate) paging: Paging,
     /// The key of page 0, if the stored root has pages.
@@ -209,23 +208,15 @@ impl IndexMut<usize> for Pager {
 impl Pager {
     /// Starts with a stored root, or with an empty collection.
     pub(crate) fn open(&mut self, root: Option<&[u8]>) -> Result<()> {
-        self.stored_root.bytes.clear();
+        self.stored_root.is_tracked = false;
         self.start(root)
     }
 
     /// Like [`Pager::open`], and tracks how the root and the pages change.
     pub(crate) fn open_for_edits(&mut self, root: &[u8]) -> Result<()> {
-        self.stored_root.bytes.clear();
         // Only a damaged root is longer.
-        if root.len() <= edits::OFFSET_MAX / 2 {
-            self.stored_root.bytes.extend_from_slice(root);
-        }
+        self.stored_root.is_tracked = root.len() <= edits::OFFSET_MAX / 2;
         self.start(Some(root))
-    }
-
-    #[inline]
-    const fn tracks_edits(&self) -> bool {
-        !self.stored_root.bytes.is_empty()
     }
 
     fn start(&mut self, root: Option<&[u8]>) -> Result<()> {
@@ -312,14 +303,20 @@ impl Pager {
         paced(frames.filter(|it| it.state != State::Clean)).for_each(|it| it.node.own_sealed());
     }
 
-    /// Adds the sealed pages to `writes`, or their edits and numbers to `lent` and `numbers` if they are lent.
-    /// No page can be read afterwards.
+    /// Returns the keys of the pages whose edits [`Pager::take_changes`] will return, in the same order.
+    pub(crate) fn lent_keys(&self) -> impl Iterator<Item = PageKey> {
+        let frames = self.frames[FIRST_PAGE..self.used_count].iter();
+        let edited = frames.filter(|it| it.state == State::Changed && it.node.is_lent());
+        edited.map(|it| Id::sibling_key(self.first_key, it.number))
+    }
+
+    /// Adds the sealed pages to `writes`, or their edits to `lent` if they are lent. No page can be read
+    /// afterwards.
     #[inline(always)]
     pub(crate) fn take_changes<'p>(
         &'p mut self,
         writes: &mut SmallVec<[PageWrite<'p>; 8]>,
         lent: &mut SmallVec<[LentEdit<'p>; 12]>,
-        numbers: &mut SmallVec<[u32; 12]>,
     ) {
         let is_stored = self.stored_page_count > 0;
         let first_key = if is_stored { self.first_key } else { self.paging.id.page_key(0) };
@@ -330,7 +327,6 @@ impl Pager {
                 State::Changed if was_lent => {
                     let len = frame.edited_bytes + STAMP_BYTES;
                     lent.push(LentEdit { token: frame.token, edits, len });
-                    numbers.push(frame.number);
                     continue;
                 }
                 State::Changed | State::Trunk => Some(frame.node.bytes()),
@@ -445,7 +441,8 @@ impl Pager {
     #[inline(always)]
     fn add_copy(&mut self, link: Link, page: Option<&[u8]>) -> Option<usize> {
         let (bytes, stamp) = page?.split_last_chunk()?;
-        let (index, tracks_edits) = (self.add_frame(link.number, bytes.len()), self.tracks_edits());
+        let (index, tracks_edits) =
+            (self.add_frame(link.number, bytes.len()), self.stored_root.is_tracked);
         // Checking the stamp first would wait for one cache miss before starting the others.
         self.frames[index].node.load(bytes, tracks_edits);
         if *stamp != link.stamp.to_le_bytes() {

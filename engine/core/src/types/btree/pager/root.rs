@@ -12,17 +12,22 @@ use crate::types::btree::node::short;
 /// The size of the entry count and the length of a part.
 const PART_HEADER_BYTES: usize = 6;
 
-/// A root as it was opened, which is the base of its edits.
+/// What the edits of a root need to know of its stored form.
 #[derive(Default)]
 pub(super) struct StoredRoot {
-    pub(super) bytes: Vec<u8>,
+    /// False unless the nodes track their edits.
+    pub(super) is_tracked: bool,
+    /// The bytes before and after the parts.
+    header: Vec<u8>,
+    trailer: Vec<u8>,
     /// The offset of each part, and of the end of the last. An absent part is empty.
     bounds: [usize; PART_COUNT + 1],
+    sizes: [u32; PART_COUNT],
 }
 
 impl Pager {
-    pub(super) fn decode_root(&mut self, mut root: &[u8]) -> Option<()> {
-        let (mut end, root) = (root.len(), &mut root);
+    pub(super) fn decode_root(&mut self, whole: &[u8]) -> Option<()> {
+        let (mut end, root) = (whole.len(), &mut &*whole);
         if root.split_off_first()? & PAGED != 0 {
             self.paging = Paging::take(root)?;
             self.stored_page_count = self.paging.page_count;
@@ -41,7 +46,7 @@ impl Pager {
         if present & DETACHED != 0 {
             self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
         }
-        let tracks_edits = self.tracks_edits();
+        let tracks_edits = self.stored_root.is_tracked;
         for (part, frame) in self.frames[..PART_COUNT].iter_mut().enumerate() {
             self.stored_root.bounds[part] = end - root.len();
             if present >> part & 1 == 1 {
@@ -51,7 +56,16 @@ impl Pager {
                 frame.node.slots().is_valid(self.sizes[part]).then_some(())?;
             }
         }
-        self.stored_root.bounds[PART_COUNT] = end - root.len();
+        if tracks_edits {
+            let StoredRoot { header, trailer, bounds, sizes, .. } = &mut self.stored_root;
+            (bounds[PART_COUNT], *sizes) = (end - root.len(), self.sizes);
+            header.clear();
+            header.extend_from_slice(&whole[..bounds[0]]);
+            trailer.clear();
+            if bounds[PART_COUNT] < whole.len() {
+                trailer.extend_from_slice(&whole[bounds[PART_COUNT]..]);
+            }
+        }
         (root.iter().fold(0, |bits, byte| bits | byte) == 0).then_some(())
     }
 
@@ -96,32 +110,31 @@ impl Pager {
         (root, parts): (&[u8], Range<usize>),
         edits: &'e mut Edits,
     ) -> Option<&'e Edits> {
-        (self.tracks_edits() && root.len() <= edits::OFFSET_MAX / 2).then_some(())?;
-        let (StoredRoot { bytes: stored, bounds }, mut end) = (&self.stored_root, parts.end);
+        let StoredRoot { is_tracked, header, trailer, bounds, sizes } = &self.stored_root;
+        (*is_tracked && root.len() <= edits::OFFSET_MAX / 2).then_some(())?;
+        let mut end = parts.end;
         edits.start();
         // From the end to the start, so that the stored offsets stay valid.
-        edits.replace_changed(bounds[PART_COUNT], &stored[bounds[PART_COUNT]..], &root[end..]);
+        if !trailer.is_empty() || root.len() > end {
+            edits.replace_changed(bounds[PART_COUNT], trailer, &root[end..]);
+        }
         for (part, Frame { node, .. }) in self.frames[..PART_COUNT].iter().enumerate().rev() {
             let old = bounds[part]..bounds[part + 1];
-            if self.sizes[part] == 0 {
-                if !old.is_empty() {
-                    edits.replace(old, &[]);
+            let len = if self.sizes[part] == 0 { 0 } else { PART_HEADER_BYTES + node.len() };
+            let new = &root[end - len..end];
+            end -= len;
+            if len == 0 || !node.edits().has_base() {
+                if len > 0 || !old.is_empty() {
+                    edits.replace(old, new);
                 }
                 continue;
             }
-            let new = &root[end - node.len() - PART_HEADER_BYTES..end];
-            end -= new.len();
-            if !node.edits().has_base() {
-                edits.replace_changed(old.start, &stored[old], new);
-                continue;
-            }
             edits.push_part(old.start + PART_HEADER_BYTES, node.edits());
-            let header = old.start..old.start + PART_HEADER_BYTES;
-            if stored[header.clone()] != new[..PART_HEADER_BYTES] {
-                edits.replace(header, &new[..PART_HEADER_BYTES]);
+            if (sizes[part], old.len()) != (self.sizes[part], len) {
+                edits.replace(old.start..old.start + PART_HEADER_BYTES, &new[..PART_HEADER_BYTES]);
             }
         }
-        edits.replace_changed(0, &stored[..bounds[0]], &root[..end]);
+        edits.replace_changed(0, header, &root[..end]);
         Some(edits)
     }
 }
