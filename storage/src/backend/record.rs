@@ -56,7 +56,7 @@ pub struct Entry<'a> {
     pub payload_bytes: u64,
 }
 
-/// An in-place update of a value. See [`Records::patch`](super::Records::patch).
+/// An in-place update of a value. See [`Records::patch`].
 #[derive(Clone, Copy)]
 pub struct Patch<'a> {
     /// The new version, which must be higher than every version in the store.
@@ -79,7 +79,7 @@ impl std::fmt::Debug for Patch<'_> {
     }
 }
 
-/// The changes of [lent](super::Records::lend) records in one batch.
+/// The changes of [lent](Records::lend) records in one batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LentEdits<'a> {
     /// Their new version, which is below the others of the batch and above every version in the store.

@@ -53,7 +53,7 @@ enum Next {
     Now(Step),
     Later(Step),
     DeleteIfLeader(Id),
-    NextString,
+    AnotherString,
 }
 
 /// The results of finished steps. The lock is never contended, but a job must be `Send`.
@@ -113,7 +113,7 @@ impl Core {
             *running_count -= 1;
             match next {
                 Next::Nothing => {}
-                Next::NextString => *is_paging = false,
+                Next::AnotherString => *is_paging = false,
                 Next::Now(step) => ready.push_back(step),
                 Next::Later(step) => delayed.push_back((now + RETRY_DELAY, step)),
                 Next::DeleteIfLeader(id) if leads(id) => {
@@ -210,7 +210,7 @@ impl SweepJob {
             }
             Step::Page => {
                 let view = shards.by_token(self.token().expect("the step has a key"));
-                view.page_string(view.key(self.key())).map(|()| Next::NextString)?
+                view.page_string(view.key(self.key())).map(|()| Next::AnotherString)?
             }
         })
     }
@@ -253,7 +253,7 @@ impl Job for SweepJob {
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
         let next = match (self.next, outcome, self.step) {
             // After a failure, further reads from disk request it again.
-            (.., Step::Page) => Next::NextString,
+            (.., Step::Page) => Next::AnotherString,
             (Ok(next @ Next::Nothing), ..) | (Ok(next), Ok(()), _) => next,
             // The slot may have left this node.
             (.., Step::Delete(id, _)) => Next::Later(Step::Check(id)),

@@ -55,6 +55,8 @@ pub struct SubscribingClient<'a, C> {
 
 /// The first [`Directory::version`] whose messages a subscription receives.
 type Since = u64;
+/// The subscribers of a channel by client ID.
+type ChannelClients<C> = BTreeMap<u64, (C, Since)>;
 
 /// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to
 /// date.
@@ -64,7 +66,7 @@ pub struct Subscriptions<C> {
     directory: Arc<Directory>,
     subscribers: BTreeMap<u64, Subscriber<C>>,
     /// The subscribers of each channel, indexed by [`TopicKind`]. Patterns are not stored here.
-    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, (C, Since)>>; KIND_COUNT],
+    channels: [BTreeMap<Vec<u8>, ChannelClients<C>>; KIND_COUNT],
     pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
     event_clients: BTreeSet<u64>,

@@ -57,6 +57,7 @@ impl Source {
 }
 
 /// A buffer that receives the writes of commands instead of the store.
+#[expect(clippy::large_enum_variant, reason = "a box would add an allocation to each transaction")]
 enum Overlay {
     /// Captures the effect of one command.
     DryRun(dry_run::DryRun),

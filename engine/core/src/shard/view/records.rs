@@ -327,7 +327,7 @@ impl View {
         expires_at: Option<WallTime>,
     ) -> Result<()> {
         self.write_edited(key, ValueType::String, value, expires_at, |old, edits| {
-            edits.set_opaque(old, value)
+            edits.set_opaque(old, value);
         })
     }
 
