@@ -318,9 +318,9 @@ impl<D: Disk> FileStorage<D> {
             self.evictor.record_access(token, now);
         }
         let priority = self.priority_of(token, mutation, meta, reserve);
-        let previous = match delta.zip(meta) {
-            Some((delta, old))
-                if self.apply_delta((token, key_id), &old, mutation, delta, priority)? =>
+        let previous = match meta {
+            Some(old)
+                if self.apply_change((token, key_id), &old, (mutation, delta), priority)? =>
             {
                 meta
             }

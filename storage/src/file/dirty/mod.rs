@@ -1,5 +1,5 @@
 //! Logs a small change of a long value as a [delta], instead of a full *image*. The writer describes the
-//! change; the store never compares values.
+//! change; the store does not search for it.
 //!
 //! ```text
 //!   WAL    | image | ... | delta | ... | delta | ... | image |
@@ -77,9 +77,42 @@ impl<D: Disk> FileStorage<D> {
         dirty.key_id == key_id
     }
 
-    /// Applies a mutation that is newer than `old`, and logs the `delta` from which its value was computed.
-    /// Returns false if it needs an image.
-    pub(super) fn apply_delta(
+    /// Applies a mutation as a delta, if it has one or changes only the expiry. Returns false if it needs an
+    /// image.
+    #[inline]
+    pub(super) fn apply_change(
+        &mut self,
+        (token, key_id): (Token, KeyId),
+        old: &RecordMeta,
+        (mutation, delta): (&Mutation<'_>, Option<&[u8]>),
+        priority: Priority,
+    ) -> Result<bool, Error> {
+        if let Some(delta) = delta {
+            return self.apply_delta((token, key_id), old, mutation, delta, priority);
+        }
+        if mutation.expires_at == old.expires_at || !self.has_value_of(token, mutation) {
+            return Ok(false);
+        }
+        let mut delta = Vec::new();
+        self.spare_edits.start();
+        delta::encode(old.version, &self.spare_edits, &mut delta);
+        self.apply_delta((token, key_id), old, mutation, &delta, priority)
+    }
+
+    /// Returns true if the long value of a mutation is that of its record in memory. A leader cannot send a
+    /// later expiry as a delta (D1), and a plain write never has one.
+    fn has_value_of(&self, token: Token, mutation: &Mutation<'_>) -> bool {
+        let stored = || self.peek(token, mutation.key, self.now).record().ok().flatten();
+        mutation.value.is_some_and(|value| {
+            value.len() >= delta::VALUE_BYTES_MIN
+                && !is_hidden(mutation.key)
+                && stored()
+                    .is_some_and(|it| (it.value_type, it.value) == (mutation.value_type, value))
+        })
+    }
+
+    /// Logs the `delta` from which the value of a mutation was computed, if `old` is its base.
+    fn apply_delta(
         &mut self,
         (token, key_id): (Token, KeyId),
         old: &RecordMeta,
@@ -97,7 +130,9 @@ impl<D: Disk> FileStorage<D> {
             return Ok(false);
         }
         let bytes = record_bytes(key.len() + delta.len());
-        self.with_space(priority, |log, priority| log.admit(bytes, priority))?;
+        if !self.log.is_in_batch() {
+            self.with_space(priority, |log, priority| log.admit(bytes, priority))?;
+        }
         self.make_dirty(token, key_id, old, mutation);
         self.finish_change(token, delta.len() - VERSION_BYTES, |dirty| dirty.set(mutation));
         self.append_delta((token, key_id.fingerprint), mutation, delta);

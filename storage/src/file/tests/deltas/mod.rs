@@ -179,6 +179,21 @@ fn expiry_in_a_delta_is_final() {
 }
 
 #[test]
+fn expiry_alone_is_a_delta() {
+    let (mut fx, disk) = fixture();
+    for (number, seconds, delta_count) in [(0, 1, 0), (0, 5, 1), (1, 6, 1), (1, 9, 2)] {
+        let (value, at) = (page(number), START + Duration::from_secs(seconds));
+        let write = Mutation::new(KEY, Some(&value), contract::version(seconds));
+        contract::try_apply(&mut fx.store, &write.with_expiry(Some(at)), START).unwrap();
+        assert_eq!(fx.stats().delta_count, delta_count);
+    }
+    fx.commit();
+    let mut fx = fx.crash(&disk);
+    fx.now = START + Duration::from_secs(7);
+    assert_eq!(fx.read(KEY), Ok(Some(page(1))));
+}
+
+#[test]
 fn compaction_of_a_delta_writes_the_image() {
     let (fx, disk) = with_delta_in_its_own_segment();
     let mut fx = fx.crash(&disk);
