@@ -38,9 +38,6 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 fn get_paged(call: &mut KeyCall<'_, '_>) -> Result {
     if let Some(value) = &mut call.value {
         **value = call.view.share_pages(call.key)?;
-        if value.is_none() {
-            call.reply.bulk(call.view.reread(call.key)?);
-        }
         return Ok(());
     }
     let len = call.view.read_pages(call.key, |value| {

@@ -310,8 +310,8 @@ impl View {
         Ok(Some(Record { value, value_type: ValueType::String, version, expires_at }))
     }
 
-    /// Reads a string in pages. Returns it if a reply may refer to it; otherwise [`View::reread`] has it.
-    /// Fails with [`Error::WrongType`] for another collection.
+    /// Returns a copy of a string in pages, which other readers may share. Fails with [`Error::WrongType`] for
+    /// another collection.
     pub(crate) fn share_pages(&mut self, key: Key<'_>) -> Result<Option<Bytes>> {
         self.join_pages(key)?;
         Ok(self.joined.share())
