@@ -5,7 +5,8 @@
 //!
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
-//! - A client that subscribes before a write takes effect receives its events, even if it is the first.
+//! - A client that subscribes before a write takes effect receives its events. The first one may miss
+//!   those of a transaction with thousands of writes, and the class `n`.
 
 use std::collections::VecDeque;
 
@@ -42,8 +43,8 @@ const CLASSES: &[(&str, u8)] = &[
 pub(crate) trait EventSink {
     fn changed_keys(&self) -> &ChangedKeys;
 
-    /// Returns true if other requests can run before the writes take effect.
-    fn commits_later(&mut self) -> bool;
+    /// Returns true if a client can subscribe before the writes take effect, and there is room for their events.
+    fn awaits_subscribers(&mut self) -> bool;
 
     /// Accepts the encoded events of a command whose reply ends `out`.
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>);
@@ -55,7 +56,7 @@ impl EventSink for View {
         self.changed_keys()
     }
 
-    fn commits_later(&mut self) -> bool {
+    fn awaits_subscribers(&mut self) -> bool {
         self.is_task() || self.is_in_batch() || self.is_dry_run()
     }
 
@@ -97,7 +98,7 @@ pub(crate) fn observe<S: EventSink, T: HandlerResult>(
     run: impl FnOnce(&mut S, &mut Vec<u8>) -> T,
 ) -> T {
     let directory = sink.changed_keys().directory();
-    let is_wanted = (directory.wants_events() || (directory.are_events_enabled() && sink.commits_later()))
+    let is_wanted = (directory.wants_events() || (directory.are_events_enabled() && sink.awaits_subscribers()))
         && command.has(Flag::Write)
         // The commands within these have their own events.
         && !command.is_script()

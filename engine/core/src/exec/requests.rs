@@ -158,8 +158,8 @@ impl EventSink for KeyOwner<'_> {
         self.shards.changed_keys()
     }
 
-    fn commits_later(&mut self) -> bool {
-        self.shards.by_token(self.token).commits_later()
+    fn awaits_subscribers(&mut self) -> bool {
+        self.shards.by_token(self.token).awaits_subscribers()
     }
 
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {

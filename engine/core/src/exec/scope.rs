@@ -22,6 +22,9 @@ use crate::shard::{Key, Role, View};
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
 
+/// A transaction keeps this many bytes of events for a client that has yet to subscribe.
+const UNWANTED_EVENT_BYTES_MAX: usize = 256 << 10;
+
 /// The error of a write while `min_replicas` is not met.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
 pub(crate) const READ_ONLY_SCRIPT: &str =
@@ -268,8 +271,8 @@ impl EventSink for TxnScope<'_> {
         self.view.changed_keys()
     }
 
-    fn commits_later(&mut self) -> bool {
-        self.view.commits_later()
+    fn awaits_subscribers(&mut self) -> bool {
+        self.published.len() < UNWANTED_EVENT_BYTES_MAX && self.view.awaits_subscribers()
     }
 
     fn send_events(&mut self, entries: Vec<u8>, _: &mut Vec<u8>) {

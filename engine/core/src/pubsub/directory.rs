@@ -406,7 +406,7 @@ impl Directory {
         self.wants_events.load(Ordering::Acquire)
     }
 
-    /// Returns true if keyspace events are enabled on this node, so that a client may subscribe at any time.
+    /// Returns true if the events of commands are enabled on this node, so that a client may subscribe at any time.
     #[inline]
     pub(crate) fn are_events_enabled(&self) -> bool {
         self.are_events_enabled.load(Ordering::Acquire)

@@ -37,6 +37,11 @@ impl EventFlags {
         bit(letter).is_some_and(|bit| self.0 & bit != 0)
     }
 
+    /// Returns true if commands can have events, apart from expiries and evictions.
+    pub(super) fn covers_commands(self) -> bool {
+        self.is_enabled() && b"g$lshzt".iter().any(|class| self.has(*class))
+    }
+
     pub(super) const fn is_enabled(self) -> bool {
         self.0 & CLASS_BITS != 0 && self.0 > CLASS_BITS
     }

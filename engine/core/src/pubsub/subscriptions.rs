@@ -301,7 +301,7 @@ impl<C: Copy> Subscriptions<C> {
     /// only while a subscription can match them.
     pub fn set_event_flags(&mut self, flags: EventFlags) {
         self.event_flags = flags;
-        self.directory.set_events_enabled(flags.is_enabled());
+        self.directory.set_events_enabled(flags.covers_commands());
         self.update_event_topics();
     }
 
