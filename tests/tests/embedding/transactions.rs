@@ -184,7 +184,8 @@ fn call_that_is_not_polled_blocks_nothing() {
 
         control.put_on_disk("key");
         let mut range = OrderedTable::<u8, u8>::new("table").entries(&tx);
-        assert_eq!(poll_once(range.next()).await, None);
+        // The core has already answered if this thread was preempted within the poll.
+        assert!(matches!(poll_once(range.next()).await, None | Some(Ok(None))));
         control.complete_read("key");
         Ok::<_, Error>(range)
     }));
