@@ -185,17 +185,16 @@ fn transaction_holds_and_undoes_edits() {
     fill(&mut client, "RPUSH l", 0..200, 100);
     // These make the page dirty, so that the store lends it.
     let (same, wrong) = (element(100, 100), element(0, 100));
-    (0..2).for_each(|_| client.call_ok(&["LSET", "l", "100", &wrong]));
-    let requests: [&[&str]; 4] = [
-        &["LSET", "l", "101", &wrong],
-        &["LINDEX", "l", "101"],
-        &["LSET", "l", "100", &same],
-        &["LSET", "l", "101", &element(101, 100)],
-    ];
+    [&wrong, &same].into_iter().for_each(|it| client.call_ok(&["LSET", "l", "100", it]));
+    assert!(program.metric("gridkv_wal_dirty_bytes") > 1_000);
+    let requests: [&[&str]; 3] =
+        [&["LSET", "l", "100", &wrong], &["LINDEX", "l", "100"], &["LSET", "l", "100", &same]];
     assert_eq!(text(&client.exec(&requests).unwrap()[1]), wrong);
-    let fails = "redis.call('LSET', 'l', 102, 'undone') return redis.call('INCR', 'l')";
-    let replies = client.exec(&[&["EVAL", fails, "1", "l"], &["LINDEX", "l", "102"]]).unwrap();
-    assert_eq!(text(&replies[1]), element(102, 100));
+    let fails = "redis.call('LSET', 'l', 100, 'undone') return redis.call('INCR', 'l')";
+    // After an earlier write, the script has to return to a savepoint.
+    let requests: [&[&str]; 3] =
+        [&["SET", "k", "v"], &["EVAL", fails, "1", "l"], &["LINDEX", "l", "100"]];
+    assert_eq!(text(&client.exec(&requests).unwrap()[2]), same);
     assert_members(&mut client, "LRANGE l 0 -1", 0..200, 100);
     kill(program);
 
