@@ -581,6 +581,24 @@ fn copy_may_be_larger_than_a_segment() {
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
 }
 
+#[test]
+fn failed_script_undoes_edits_of_lent_pages() {
+    let (mut pair, disk) = (Pair::new(None), SimulatedDisk::new(1, Faults::NONE));
+    pair.cores[0] = core_with(0, Some(&disk), ShardOptions::new(token_key(), 1 << 20), 1 << 20);
+    let elements = format!(" {}", "x".repeat(100)).repeat(200);
+    // The second change finds a page that the store lends.
+    pair.send_all(&[&format!("RPUSH b{elements}"), "LSET b 100 old", "LSET b 100 new"]);
+    pair.run_until_replied();
+    let script = "EVAL redis.call('LSET',KEYS[1],100,'bad');error('no') 1 b";
+    let mut transaction = Transaction::multi();
+    for (command, args) in ["SET {b}k v", script, "LINDEX b 100"].map(parse) {
+        transaction.push(command, command, &args);
+    }
+    let reply = pair.cores[0].try_run_for_reply(&transaction).expect("it runs inline").result;
+    let reply = String::from_utf8_lossy(crate::pubsub::published::detach(&reply).0);
+    assert!(reply.ends_with("$3\r\nnew\r\n"), "{reply}");
+}
+
 /// Another core's clock may be ahead, and so may the cut of a snapshot.
 #[test]
 fn writes_after_a_cut_are_newer() {
