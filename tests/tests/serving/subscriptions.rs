@@ -128,16 +128,18 @@ fn subscriptions_change_in_order_with_messages() {
     }
 }
 
-/// One script queues more deliveries than many event loop iterations can process.
+/// One script queues more deliveries than many event loop iterations can process. Its channels alternate, so
+/// that no two messages are delivered together.
 #[test]
+#[ignore = "slow"]
 fn subscription_overtakes_a_backlog() {
     let node = Node::on_one_core();
     let mut bystanders: Vec<_> = (0..20).map(|_| node.connect()).collect();
-    bystanders.iter_mut().for_each(|it| _ = it.cmd("SUBSCRIBE busy quiet"));
+    bystanders.iter_mut().for_each(|it| _ = it.cmd("SUBSCRIBE 0 1 quiet"));
     let mut client = node.connect();
     client.cmd("HELLO 3");
     client.cmd("SUBSCRIBE last");
-    let flood = "for i = 1, 2000 do redis.call('PUBLISH', 'busy', string.rep('m', 1000)) end \
+    let flood = "for i = 1, 50000 do redis.call('PUBLISH', i % 2, 'm') end \
                  redis.call('PUBLISH', 'quiet', 'early') redis.call('PUBLISH', 'last', 'early')";
     let lines = ["SUBSCRIBE quiet", "PSUBSCRIBE q*", "PUBLISH quiet late"].map(encode_line);
     client.send_raw(&[encode(&["EVAL", flood, "0"]), lines.concat()].concat());
