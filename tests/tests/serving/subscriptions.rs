@@ -154,18 +154,42 @@ fn subscription_overtakes_a_backlog() {
 /// The script writes, and then runs until the channel `stop` has a subscriber.
 #[test]
 fn first_subscriber_sees_a_running_script() {
-    let node = start_with_events(SHAPES[0]);
+    let node = Node::start_with(SHAPES[0], &[("keyspace_events", "KAn")]);
+    let mut subscriber = subscribe_during_script(&node, 1);
+    for event in ["new", "incrby"] {
+        assert_eq!(next_message(&mut subscriber), ["message", "__keyspace@0__:k", event]);
+    }
+}
+
+/// Subscribes to the key `k` after a script has incremented it `count` times, and before it commits.
+fn subscribe_during_script(node: &Node, count: usize) -> Client {
     let (mut writer, mut subscriber, mut client) = (node.connect(), node.connect(), node.connect());
-    let script = "redis.call('SET', 'k', 1) \
+    let script = "for i = 1, ARGV[1] do redis.call('INCR', KEYS[1]) end \
                   while redis.call('PUBLISH', 'stop', '') == 0 do for i = 1, 1e5 do end end";
-    writer.send_raw(&encode(&["EVAL", script, "1", "x"]));
+    writer.send_raw(&encode(&["EVAL", script, "1", "k", &count.to_string()]));
     // Each of these takes an event loop iteration, in which the script advances.
-    (0..5).for_each(|_| assert_eq!(client.cmd("GET k"), Value::Null));
+    (0..5 + count / 10).for_each(|_| drop(client.cmd("PING")));
     subscriber.cmd("SUBSCRIBE __keyspace@0__:k");
     client.cmd("SUBSCRIBE stop");
     assert_eq!(writer.reply(), Value::Null);
-    writer.cmd("DEL k");
-    assert_eq!(next_message(&mut subscriber), ["message", "__keyspace@0__:k", "set"]);
+    assert_eq!(writer.cmd("GETDEL k"), bulk(&count.to_string()));
+    subscriber
+}
+
+#[test]
+fn events_beyond_the_budget_are_reported() {
+    let options = [("keyspace_events", "KA"), ("request_memory", "1MiB"), ("script_timeout", "1h")];
+    let node = Node::start_with(SHAPES[0], &options);
+    let mut first = subscribe_during_script(&node, 3_000);
+    let lost = std::iter::repeat_with(|| first.reply()).find(|it| !matches!(it, Value::Array(_)));
+    assert_contains(&error_text(&lost.unwrap()), &["events were missed"]);
+
+    // A subscriber does not make a script fail, whose events would take more than all of its memory.
+    let (mut client, mut second) = (node.connect(), node.connect());
+    second.cmd("SUBSCRIBE __keyspace@0__:other");
+    let script = "for i = 1, 1e5 do redis.call('INCR', KEYS[1]) end";
+    assert_eq!(client.call(&["EVAL", script, "1", "k"]), Value::Null);
+    assert_contains(&error_text(&second.reply()), &["events were missed"]);
 }
 
 #[test]

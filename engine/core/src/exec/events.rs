@@ -5,8 +5,8 @@
 //!
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
-//! - A client that subscribes before a write takes effect receives its events. The first one may miss
-//!   those of a transaction with thousands of writes, and the class `n`.
+//! - A client that subscribes before a write takes effect receives its events, provided that they
+//!   were enabled when the command ran. If a transaction has no room for them, the client is disconnected.
 
 use std::collections::VecDeque;
 

@@ -13,6 +13,7 @@ use crate::account::working_memory::{self, MemoryUse};
 use crate::coroutine;
 use crate::error::{Error, Halt};
 use crate::pubsub::changed::ChangedKeys;
+use crate::pubsub::events::Event;
 use crate::pubsub::{Entry, TopicKind};
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::{Failure, Result as CommandResult};
@@ -22,8 +23,10 @@ use crate::shard::{Key, Role, View};
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
 
-/// A transaction keeps this many bytes of events for a client that has yet to subscribe.
-const UNWANTED_EVENT_BYTES_MAX: usize = 256 << 10;
+/// The keyspace events of a transaction may take one in this many bytes of its memory budget. The
+/// second figure applies while they have no subscriber. [`Event::LOSS`] replaces the rest.
+const EVENT_MEMORY_DIVISOR: usize = 2;
+const UNWANTED_EVENT_MEMORY_DIVISOR: usize = 32;
 
 /// The error of a write while `min_replicas` is not met.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
@@ -78,6 +81,8 @@ pub struct TxnScope<'s> {
     pub(crate) known_key: Option<Key<'s>>,
     /// Encoded entries of the messages that are sent with the reply. See [`crate::pubsub::published`].
     pub(crate) published: Vec<u8>,
+    /// The bytes of keyspace events in `published`, or `None` once it reports their loss.
+    event_bytes: Option<usize>,
     /// The entries for the denials of the running script. Unlike messages, they survive its failure.
     denials: Vec<u8>,
     /// The same for the commands of the script, if a monitor wants them.
@@ -99,6 +104,7 @@ impl<'s> TxnScope<'s> {
 
             known_key: None,
             published: Vec::new(),
+            event_bytes: Some(0),
             denials: Vec::new(),
             monitor_lines: Vec::new(),
             statistics: Statistics::default(),
@@ -223,10 +229,11 @@ impl<'s> TxnScope<'s> {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         let savepoint = self.view.savepoint();
-        let published_len = self.published.len();
+        let (published_len, event_bytes) = (self.published.len(), self.event_bytes);
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
+            self.event_bytes = event_bytes;
         }
         self.view.end_savepoint(savepoint, result.is_ok());
         result
@@ -272,11 +279,20 @@ impl EventSink for TxnScope<'_> {
     }
 
     fn awaits_subscribers(&mut self) -> bool {
-        self.published.len() < UNWANTED_EVENT_BYTES_MAX && self.view.awaits_subscribers()
+        self.event_bytes.is_some() && self.view.awaits_subscribers()
     }
 
     fn send_events(&mut self, entries: Vec<u8>, _: &mut Vec<u8>) {
-        self.published.extend(entries);
+        let Some(bytes) = self.event_bytes.map(|it| it + entries.len()) else { return };
+        let is_wanted = self.changed_keys().directory().wants_events();
+        let divisor = if is_wanted { EVENT_MEMORY_DIVISOR } else { UNWANTED_EVENT_MEMORY_DIVISOR };
+        if entries.is_empty() || bytes <= self.view.request_bytes_max() / divisor {
+            self.published.extend(entries);
+            self.event_bytes = Some(bytes);
+        } else {
+            Event::LOSS.encode(&mut self.published);
+            self.event_bytes = None;
+        }
     }
 }
 

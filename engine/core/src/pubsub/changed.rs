@@ -166,7 +166,7 @@ impl ChangedKeys {
     /// Returns true if the running command must call [`Self::on_new_key`].
     #[inline]
     pub(crate) fn records_new_keys(&self) -> bool {
-        self.directory.wants_new_keys() && self.writes.borrow().is_some()
+        self.writes.borrow().is_some() && self.directory.wants_new_keys()
     }
 
     /// Reports that the next write creates `key`.

@@ -28,6 +28,7 @@ use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
 use gridkv_cluster::{DatabaseZero, NodeId, Slot};
 use smallvec::SmallVec;
 
+use super::events::EventFlags;
 use super::waiters::{Interest, Ticket, Waiter, Waiters};
 use crate::glob;
 
@@ -272,6 +273,7 @@ pub struct Directory {
     wants_events: AtomicBool,
     wants_new_keys: AtomicBool,
     are_events_enabled: AtomicBool,
+    are_new_keys_enabled: AtomicBool,
     /// The clients of this node that have sent `MONITOR`.
     monitor_count: AtomicI32,
     watched_keys: KeyFilter,
@@ -412,14 +414,16 @@ impl Directory {
         self.are_events_enabled.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_events_enabled(&self, are_enabled: bool) {
-        self.are_events_enabled.store(are_enabled, Ordering::Release);
+    pub(super) fn set_event_flags(&self, flags: EventFlags) {
+        self.are_events_enabled.store(flags.covers_commands(), Ordering::Release);
+        self.are_new_keys_enabled.store(flags.is_enabled() && flags.has(b'n'), Ordering::Release);
     }
 
-    /// Returns true if a client of any node receives the events of class `n`.
+    /// Returns true if the class `n` is enabled on this node, or if a client of another node receives it.
     #[inline]
     pub(crate) fn wants_new_keys(&self) -> bool {
         self.wants_new_keys.load(Ordering::Acquire)
+            || self.are_new_keys_enabled.load(Ordering::Acquire)
     }
 
     /// Returns true if a client of this node is a monitor.

@@ -39,7 +39,7 @@ impl EventFlags {
 
     /// Returns true if commands can have events, apart from expiries and evictions.
     pub(super) fn covers_commands(self) -> bool {
-        self.is_enabled() && b"g$lshzt".iter().any(|class| self.has(*class))
+        self.is_enabled() && b"g$lshztn".iter().any(|class| self.has(*class))
     }
 
     pub(super) const fn is_enabled(self) -> bool {
@@ -76,6 +76,9 @@ pub(crate) struct Event<'a> {
 }
 
 impl<'a> Event<'a> {
+    /// Stands for the events that a transaction had no room for. Its class is not a valid letter.
+    pub(crate) const LOSS: Self = Self { class: b'!', name: b"", key: b"" };
+
     /// Appends the event to a batch of entries.
     pub(crate) fn encode(self, entries: &mut Vec<u8>) {
         let payload = &[&[self.class], self.name, b" ", self.key].concat();

@@ -63,7 +63,7 @@ impl Disconnect {
                  deliver",
             ),
             Self::MissedEvents => {
-                Some("ERR keyspace events were missed: there were more than this core can deliver")
+                Some("ERR keyspace events were missed: there were more than the node can deliver")
             }
             Self::SlowPatterns => Some(
                 "ERR matching messages against these subscriptions takes too long: use fewer or \
@@ -283,6 +283,9 @@ impl<X> Sender<'_, X> {
     {
         let (flags, database) =
             (subscriptions.event_flags, format!("{}__:", Database::of(key).index()));
+        if class == Event::LOSS.class && flags.covers_commands() {
+            return report_lost_events(subscriptions, version, self.connections);
+        }
         let (stored, key) = (key, name_of(key));
         for (letter, prefix, suffix, payload) in
             [(b'K', KEYSPACE, key, name), (b'E', KEYEVENT, name, key)]
@@ -408,8 +411,8 @@ impl<C: Copy> Fanout<C> {
         while let Some(task) = self.task.take().or_else(|| self.next_task()) {
             self.task = match task {
                 FanoutStep::Run { len, next } => self.send_run(len, next, limits, connections),
-                FanoutStep::Loss { topic, .. } if topic.kind == TopicKind::Events => {
-                    self.on_events_lost(connections);
+                FanoutStep::Loss { topic, version, .. } if topic.kind == TopicKind::Events => {
+                    report_lost_events(&self.subscriptions, version, connections);
                     None
                 }
                 FanoutStep::Loss { topic, version, next } => {
@@ -510,13 +513,17 @@ impl<C: Copy> Fanout<C> {
             connections.disconnect(connection, Disconnect::Backlog);
         }
     }
+}
 
-    /// Disconnects the subscribers of keyspace events, after events were lost.
-    fn on_events_lost(&self, connections: &mut impl Connections<C>) {
-        for connection in self.subscriptions.event_connections() {
-            if connections.output_state(connection).is_some() {
-                connections.disconnect(connection, Disconnect::MissedEvents);
-            }
+/// Disconnects the clients that subscribed to keyspace events at `version`, of which some were lost.
+fn report_lost_events<C: Copy>(
+    subscriptions: &Subscriptions<C>,
+    version: u64,
+    connections: &mut impl Connections<C>,
+) {
+    for connection in subscriptions.event_connections(version) {
+        if connections.output_state(connection).is_some() {
+            connections.disconnect(connection, Disconnect::MissedEvents);
         }
     }
 }

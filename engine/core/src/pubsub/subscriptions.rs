@@ -69,7 +69,7 @@ pub struct Subscriptions<C> {
     channels: [BTreeMap<Vec<u8>, ChannelClients<C>>; KIND_COUNT],
     pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
-    event_clients: BTreeSet<u64>,
+    event_clients: BTreeMap<u64, Since>,
     pub(super) event_flags: EventFlags,
     /// True while the core subscribes to [`events::TOPIC`].
     wants_events: bool,
@@ -148,7 +148,7 @@ impl<C: Copy> Subscriptions<C> {
             subscribers: BTreeMap::new(),
             channels: Default::default(),
             pattern_clients: BTreeSet::new(),
-            event_clients: BTreeSet::new(),
+            event_clients: BTreeMap::new(),
             event_flags: EventFlags::default(),
             wants_events: false,
             wants_new_keys: false,
@@ -209,7 +209,7 @@ impl<C: Copy> Subscriptions<C> {
         subscriber.names[kind as usize].insert(topic.name, since);
         if may_match_events(kind, name) {
             subscriber.event_name_count += 1;
-            self.event_clients.insert(client);
+            self.event_clients.entry(client).or_insert(since);
         }
         if kind == TopicKind::Pattern {
             self.pattern_clients.insert(client);
@@ -289,7 +289,7 @@ impl<C: Copy> Subscriptions<C> {
 
     /// Returns true if a keyspace event can match a subscription of a client.
     pub(crate) fn receives_events(&self, client: u64) -> bool {
-        self.wants_events && self.event_clients.contains(&client)
+        self.wants_events && self.event_clients.contains_key(&client)
     }
 
     /// Returns the number of clients with subscriptions.
@@ -301,7 +301,7 @@ impl<C: Copy> Subscriptions<C> {
     /// only while a subscription can match them.
     pub fn set_event_flags(&mut self, flags: EventFlags) {
         self.event_flags = flags;
-        self.directory.set_events_enabled(flags.covers_commands());
+        self.directory.set_event_flags(flags);
         self.update_event_topics();
     }
 
@@ -388,7 +388,7 @@ impl<C: Copy> Subscriptions<C> {
         is_allowed: impl Fn(&mut X, C) -> bool,
         mut visit: impl FnMut(&mut X, Recipient<'_, C>),
     ) {
-        for client in &self.event_clients {
+        for client in self.event_clients.keys() {
             let subscriber =
                 self.subscribers.get_mut(client).expect("the client has subscriptions");
             if is_allowed(context, subscriber.connection) {
@@ -400,9 +400,10 @@ impl<C: Copy> Subscriptions<C> {
         }
     }
 
-    /// Returns the connections of the clients that a keyspace event can match.
-    pub(super) fn event_connections(&self) -> impl Iterator<Item = C> {
-        self.event_clients.iter().map(|client| self.subscribers[client].connection)
+    /// Returns the connections of the clients that a keyspace event of `version` can match.
+    pub(super) fn event_connections(&self, version: u64) -> impl Iterator<Item = C> {
+        let clients = self.event_clients.iter().filter(move |(_, since)| **since <= version);
+        clients.map(|(client, _)| self.subscribers[client].connection)
     }
 }
 
