@@ -15,6 +15,9 @@ use super::plugin::{Driver, DriverEvent};
 use super::state::CoreState;
 use crate::config::Config;
 
+/// The longest chain of blocked clients that wake each other within one iteration.
+const ROUND_COUNT_MAX: usize = 16;
+
 /// Pub/sub state shared by the routers of a node.
 pub(crate) struct PubSub {
     pub(crate) directory: Arc<Directory>,
@@ -91,12 +94,20 @@ impl CoreState {
     }
 }
 
-/// Routes published messages and invalidations. Called once per iteration, before replies are sent.
+/// Routes published messages, invalidations and wake-ups. Called once per iteration, before replies
+/// are sent.
 #[inline]
 pub(super) fn route(driver: &mut impl Driver) {
     let state = driver.state();
     if state.routing.is_due || driver.has_announcements() || state.has_routing_work() {
-        route_now(driver);
+        for _ in 0..ROUND_COUNT_MAX {
+            route_now(driver);
+            // A woken client of this core has run its command, and may have woken the next.
+            let state = driver.state();
+            if !state.has_routing_work() || state.core.budget().is_spent() {
+                break;
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests that a connection moves to the core that owns its keys, unnoticed by its client.
 
+use gridkv_tests::checks::wait_for_blocked;
 use gridkv_tests::client::{Client, bulk, encode, integer, report_field, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::wait_for;
@@ -55,6 +56,27 @@ fn connection_moves_before_its_buffered_requests() {
             before < report_field(&text(&client.reply()), "moved_connections")
         })
     });
+}
+
+/// Each waiter moves to the core of its keys, where the write serves the whole chain.
+#[test]
+fn waiters_are_served_before_the_next_request() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    for tag in node.key_per_shard().iter().cycle().take(20) {
+        let key = |number: usize| format!("{{{tag}}}{number}");
+        let mut waiters = [(); 3].map(|()| node.connect());
+        for (number, waiter) in waiters.iter_mut().enumerate() {
+            waiter.send_raw(&encode(&["BRPOPLPUSH", &key(number), &key(number + 1), "0"]));
+        }
+        wait_for_blocked(&mut client, waiters.len());
+        client.cmd(&format!("LPUSH {} job", key(0)));
+        assert_eq!(client.cmd(&format!("LPOP {}", key(waiters.len()))), bulk("job"));
+        waiters.iter_mut().for_each(|it| assert_eq!(it.reply(), bulk("job")));
+        drop(waiters);
+        wait_for("the waiters to leave", || info(&mut client, "connected_clients") == 1);
+    }
+    assert!(info(&mut client, "moved_connections") > 0);
 }
 
 #[test]

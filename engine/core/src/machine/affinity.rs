@@ -34,6 +34,11 @@ impl Affinity {
         self.lead = self.lead.saturating_sub(count * OTHER_REQUEST_WEIGHT);
     }
 
+    /// Decides the vote for `core`.
+    pub(crate) const fn elect(&mut self, core: usize) {
+        *self = Self { candidate: core, lead: LEAD_NEEDED };
+    }
+
     /// Returns the core to which the connection should move, and then starts a new vote.
     #[inline]
     pub fn take_winner(&mut self) -> Option<usize> {

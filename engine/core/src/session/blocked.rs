@@ -16,8 +16,8 @@ use crate::KEY_BYTES_MAX;
 use crate::account::ENTRY_BYTES;
 use crate::commands::blocking::{Action, BlockingCommand, is_temporary_rejection};
 use crate::exec::request::RequestHeader;
-use crate::exec::text;
 use crate::exec::transaction::Transaction;
+use crate::exec::{Command, Flag, text};
 use crate::machine::Submission;
 use crate::pubsub::waiters::Waiter;
 use crate::reply_to::PartOutcome;
@@ -33,6 +33,32 @@ const PUT_BACK_INTERVAL: Duration = Duration::from_millis(250);
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 impl<H: Host> Session<H> {
+    /// Returns true if the connection must first move to the core that owns the keys of a blocking
+    /// command. That core serves it in the iteration of the write, before the writer has its reply.
+    #[inline]
+    pub(super) fn must_move_to_wait(
+        &mut self,
+        host: &H,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> bool {
+        if !command.has(Flag::Blocking) || !command.accepts_arity(args.len()) {
+            return false;
+        }
+        let owner = |key: &&[u8]| host.core().shards.core_of(host.token_key().slot(key).first());
+        let keys = command.key_args(args);
+        let Some(core) = keys.first().map(owner) else { return false };
+        let must_move = core != host.core().id()
+            && host.may_wait_at(self, core)
+            && keys.iter().all(|key| owner(key) == core)
+            && BlockingCommand::new(command, args, self.client.protocol, host.wall(), None)
+                .is_some();
+        if must_move {
+            self.affinity.elect(core);
+        }
+        must_move
+    }
+
     /// Starts a command that may block.
     pub(super) fn run_blocking(&mut self, host: &mut H, header: RequestHeader, args: &[&[u8]]) {
         let (protocol, now) = (self.client.protocol, host.wall());

@@ -542,6 +542,9 @@ impl<H: Host> Session<H> {
             {
                 return Some(EarlyStop::Pause(parsed.start, pause));
             }
+            if overtaking.is_some_and(|it| self.must_move_to_wait(host, it, &arguments)) {
+                return Some(EarlyStop::Pause(parsed.start, Pause::Yield));
+            }
             host.count(Counter::Requests);
             host.core().budget().add(WorkBudget::REQUEST + request.len());
             self.replies.begin();

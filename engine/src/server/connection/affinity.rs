@@ -1,4 +1,5 @@
-//! Moves a connection to the core that owns most of its keys. See [`gridkv_core::machine::affinity`].
+//! Moves a connection to the core that owns most of its keys (see [`gridkv_core::machine::affinity`]),
+//! or the keys of its blocking command.
 //!
 //! The old core starts no further request, sends all outstanding replies, and then posts the socket
 //! with the client's settings and its buffered input. The client notices nothing.
@@ -37,6 +38,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// one hot key would put the network load of a large node on one core.
 const CLIENT_COUNT_MIN: usize = 64;
 
+/// A blocking command says little about the other requests of its connection. It therefore moves only
+/// to a core that exceeds the average number of clients by less than this.
+const WAITER_SURPLUS_MAX: usize = 8;
+
 /// A connection on its way to another core.
 pub(crate) struct MovedClient {
     socket: Arc<OwnedFd>,
@@ -49,10 +54,7 @@ impl Server {
     /// Starts draining a connection, if it may move to `core`.
     #[cold]
     pub(super) fn begin_move(&mut self, state: &ServerState, session: &mut Session, core: usize) {
-        if session.is_moving
-            || state.now < session.transport.next_move_at
-            || !may_move(state, session, core)
-        {
+        if !may_begin_move(state, session, core) {
             return;
         }
         let connection = session.connection;
@@ -115,6 +117,7 @@ impl Server {
         let id = self.ring.adopt(socket);
         let mut session =
             Box::new(Session::new(Client::from(profile), id, Transport::new(tls, state.now)));
+        session.transport.settled_at = state.now + RETRY_INTERVAL;
         self.input_bytes += input.len();
         session.input = Input::Growing(input);
         if self.is_stopping {
@@ -129,16 +132,34 @@ impl Server {
     }
 }
 
-fn may_move(state: &ServerState, session: &Session, core: usize) -> bool {
+/// Returns true if a connection can move to `core` for the sake of a blocking command.
+pub(crate) fn may_wait_at(state: &ServerState, session: &Session, core: usize) -> bool {
+    state.now >= session.transport.settled_at
+        && may_begin_move(state, session, core)
+        && state.shared.loads[core].client_count() < average_load(state) + WAITER_SURPLUS_MAX
+}
+
+fn may_begin_move(state: &ServerState, session: &Session, core: usize) -> bool {
+    !session.is_moving
+        && state.now >= session.transport.next_move_at
+        && may_move(state, session, core)
+}
+
+/// Returns the mean number of clients of a core.
+fn average_load(state: &ServerState) -> usize {
     let loads = &state.shared.loads;
-    let average = loads.iter().map(CoreLoad::client_count).sum::<usize>() / loads.len();
+    loads.iter().map(CoreLoad::client_count).sum::<usize>() / loads.len()
+}
+
+fn may_move(state: &ServerState, session: &Session, core: usize) -> bool {
     session.phase == Phase::Serving
         && !session.is_eof
+        && !session.is_detached
         && session.client.core_port.is_none()
         && session.client.is_movable()
         && !session.publisher.has_published()
         && !state.feed.is_redirect_target(session.client.id)
-        && loads[core].client_count() < CLIENT_COUNT_MIN.max(2 * average)
+        && state.shared.loads[core].client_count() < CLIENT_COUNT_MIN.max(2 * average_load(state))
         && state.shared.client_visit_count.load(Ordering::SeqCst) == 0
 }
 

@@ -33,6 +33,7 @@ use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::state::CoreState;
 use crate::server::commands::scope::{TaskClient, slot_scope};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
+use crate::server::connection::affinity;
 use crate::server::driver::ServerCore;
 use crate::server::state::ServerState;
 use crate::telemetry::requests::slowlog::Summary;
@@ -226,6 +227,10 @@ impl Host for ServerState {
                 }));
             }
         }
+    }
+
+    fn may_wait_at(&self, session: &Session, core: usize) -> bool {
+        affinity::may_wait_at(self, session, core)
     }
 
     #[inline]

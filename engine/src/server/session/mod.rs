@@ -51,6 +51,8 @@ pub(crate) struct Transport {
     pub(super) return_path: Option<SocketPath>,
     /// The earliest time for another attempt to move.
     pub(super) next_move_at: Instant,
+    /// After a move, no blocking command causes another one before this time.
+    pub(super) settled_at: Instant,
     /// The reply for which short output is held back.
     pub(super) corked_until: Option<u64>,
     waiting: Option<Box<Waiting>>,
@@ -73,6 +75,7 @@ impl Transport {
             output_progress_at: now,
             return_path: None,
             next_move_at: now,
+            settled_at: now,
             corked_until: None,
             waiting: None,
         }

@@ -171,6 +171,12 @@ pub trait Host: Observer {
     /// Acts on `confirmation` in a later iteration. Only the members of a cluster need this.
     fn when_confirmed(&mut self, confirmation: Confirmation);
 
+    /// Returns true if the connection can move to `core` before it starts a blocking command. The host
+    /// must then act on [`Affinity::take_winner`](crate::machine::affinity::Affinity::take_winner).
+    fn may_wait_at(&self, _session: &Session<Self>, _core: usize) -> bool {
+        false
+    }
+
     /// Returns false if every request must be observed or checked individually.
     fn allows_fast_path(&self) -> bool {
         true
