@@ -38,6 +38,7 @@ impl Totals {
                 all.log.get_or_insert_with(LogStats::default).add(stats);
             }
             all.memory_full_count += core.memory_full_count;
+            all.change_count += core.change_count;
             all.client_count += core.client_count;
             all.data_client_count += core.data_client_count;
             all.subscriber_count += core.subscriber_count;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_core::machine::Core;
+use gridkv_core::shard::Shard;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
@@ -65,6 +66,8 @@ pub(crate) struct CoreMetrics {
     pub(crate) log: Option<LogStats>,
     /// The number of shards that reject writes at their memory limit.
     pub(crate) memory_full_count: u64,
+    /// See [`Shard::change_count`].
+    pub(crate) change_count: u64,
     pub(crate) client_count: u64,
     /// The number of clients that have used keys or channels.
     pub(crate) data_client_count: u64,
@@ -111,6 +114,7 @@ impl CoreState {
             log,
             memory_full_count: self.core.shards.iter().filter(|it| it.is_out_of_memory()).count()
                 as u64,
+            change_count: self.core.shards.iter().map(Shard::change_count).sum(),
             waiting_bytes: self.core.waiting_bytes() as u64,
             copied_bytes: self.core.copied_bytes() as u64,
             slot_bytes: self.core.replication.as_ref().map_or(0, |it| it.slot_bytes() as u64),

@@ -55,7 +55,7 @@ use self::heads::DeltaHeads;
 use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
     Applied, Durability, Error, HeadKey, LogPosition, Observer, Patch, ReadError, Reporting,
-    Reserve, Step, Storage, StoreEvent, Ticket,
+    Reserve, Step, Storage, Ticket,
 };
 use crate::budget::Lease;
 use crate::changes::ChangeLog;
@@ -154,6 +154,7 @@ impl<S> ReplicaStore<S> {
                 flushes,
                 heads: DeltaHeads::default(),
                 lease: Lease::default(),
+                change_count: 0,
             },
             rejected_bytes: None,
         }
@@ -429,7 +430,7 @@ impl<S> ReplicaStore<S> {
         self.store.on_cleared(version);
         self.databases().reset(&*self.store);
         self.consumers.lease.on_cleared();
-        self.consumers.notify(StoreEvent::Cleared);
+        self.consumers.on_cleared();
         if let Some(changes) = &mut self.consumers.changes {
             changes.push_cleared(version);
         }
@@ -508,10 +509,12 @@ impl<S> ReplicaStore<S> {
     /// consumers. Returns true if the store applied the patch.
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
-        let ChangeConsumers { changes, observer, databases, .. } = &mut self.consumers;
+        let ChangeConsumers { changes, observer, databases, change_count, .. } =
+            &mut self.consumers;
         databases.track(&mut *self.store, once((token, key)), |store| {
             let record = store.patch(token, key, patch, now);
             record.inspect(|it| on_applied(observer.as_ref(), changes, token, &it.mutation(key)));
+            *change_count += u64::from(record.is_some());
             (record.is_some(), record.is_some())
         })
     }
@@ -534,7 +537,7 @@ impl<S> ReplicaStore<S> {
         if self.consumers.heads.before_removal(&mut *self.store, first..=last).is_err() {
             return Some(first);
         }
-        self.consumers.notify(StoreEvent::Cleared);
+        self.consumers.on_cleared();
         self.databases().reset_range(first..=last);
         self.forget_flushed_counts();
         self.store.purge_range(first, last, budget)

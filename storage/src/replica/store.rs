@@ -37,6 +37,15 @@ pub(super) struct ChangeConsumers {
     pub(super) flushes: Rc<Flushes>,
     pub(super) heads: DeltaHeads,
     pub(super) lease: Lease,
+    pub(super) change_count: u64,
+}
+
+impl<S> super::ReplicaStore<S> {
+    /// Returns the number of changes to visible keys since the store was opened. A clear counts as one,
+    /// and so does a commit that deletes one key and writes another, as `RENAME` does.
+    pub const fn change_count(&self) -> u64 {
+        self.consumers.change_count
+    }
 }
 
 #[inline]
@@ -53,6 +62,11 @@ pub(super) fn on_applied(
 }
 
 impl ChangeConsumers {
+    pub(super) fn on_cleared(&mut self) {
+        self.change_count += 1;
+        self.notify(StoreEvent::Cleared);
+    }
+
     /// Has `apply` pass a mutation to the store, and notifies the consumers if it wins.
     #[inline(always)]
     pub(super) fn write(
@@ -73,6 +87,7 @@ impl ChangeConsumers {
                     observer.on_replaced(token, mutation.key, expired_at);
                 }
                 on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);
+                self.change_count += u64::from(!is_hidden(mutation.key));
             }
             (result, has_won)
         })
@@ -98,12 +113,19 @@ impl ChangeConsumers {
             }
             ((), true)
         });
+        let (mut value_count, mut deletion_count) = (0, 0);
         for (index, (token, mutation)) in mutations.iter().enumerate() {
+            match mutation.value {
+                _ if is_hidden(mutation.key) => {}
+                Some(_) => value_count += 1,
+                None => deletion_count += 1,
+            }
             let is_edited = edits.get(index).copied().flatten().is_some_and(Edits::has_base);
             if !(is_edited && is_hidden(mutation.key)) {
                 on_applied(self.observer.as_ref(), &mut self.changes, *token, mutation);
             }
         }
+        self.change_count += u64::max(value_count, deletion_count);
     }
 
     #[inline]

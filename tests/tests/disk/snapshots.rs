@@ -137,6 +137,11 @@ fn bgsave_save_lastsave_and_info_report_snapshots() {
     assert!(started_at <= now() && started_at + 60 > now());
     client.cmd_ok("SET key value");
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "1");
+    // Pages do not count, and a key that moves counts once.
+    client.call(&["RPUSH", "{a}1", &"v".repeat(100_000), "w"]);
+    client.cmd("RPUSH {a}2 v");
+    client.cmd("LMOVE {a}2 {a}3 LEFT LEFT");
+    assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "4");
     assert_eq!(info(&mut client, "rdb_saves"), "0");
 
     assert_eq!(client.cmd("BGSAVE"), simple("Background saving started"));

@@ -36,6 +36,12 @@ impl Shard {
         self.disk_wait >= HANG_THRESHOLD
     }
 
+    /// See [`gridkv_storage::replica::ReplicaStore::change_count`].
+    #[must_use]
+    pub const fn change_count(&self) -> u64 {
+        self.replica.change_count()
+    }
+
     /// Returns the statistics of the write-ahead log, or `None` if the store has none.
     #[must_use]
     pub fn log_stats(&self) -> Option<LogStats> {

@@ -389,8 +389,8 @@ impl Shards {
 pub struct RolledLogs {
     /// The names of each shard's immutable files, or `None` if the stores have no files.
     pub files: Option<Vec<Vec<String>>>,
-    /// The number of records appended to the logs.
-    pub record_count: u64,
+    /// The sum of [`Shard::change_count`].
+    pub change_count: u64,
 }
 
 /// Returns the work of a job that rolls a core's logs. The job completes when all earlier writes
@@ -403,10 +403,9 @@ pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<RolledLogs, Halt> + Send
             shard.roll_log()?;
             rolled_count += 1;
         }
-        let logs = shards.iter().filter_map(Shard::log_stats);
-        let record_count = logs.map(|log| log.record_count).sum();
+        let change_count = shards.iter().map(Shard::change_count).sum();
         let files = shards.stores().map(Store::sealed_files).collect();
-        Ok(RolledLogs { files, record_count })
+        Ok(RolledLogs { files, change_count })
     }
 }
 

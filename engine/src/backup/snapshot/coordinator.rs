@@ -45,8 +45,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 struct Taken {
     info: SnapshotInfo,
     metadata: directory::SnapshotInfo,
-    /// The number of records that the shards have written.
-    record_count: u64,
+    /// The number of changes that the shards have made.
+    change_count: u64,
 }
 
 /// Coordinates a snapshot on a dedicated thread.
@@ -112,9 +112,9 @@ impl Coordinator {
         metrics.started_at = None;
         metrics.duration = Some(took);
         metrics.succeeded = result.is_ok();
-        if let Ok(Taken { record_count, .. }) = result {
+        if let Ok(Taken { change_count, .. }) = result {
             metrics.saved_at = self.created_at;
-            metrics.record_count = *record_count;
+            metrics.change_count = *change_count;
             metrics.count += 1;
         }
     }
@@ -259,13 +259,13 @@ impl Coordinator {
         let check =
             self.cluster_cut.map_or::<SettleCheck, _>(is_node_settled, |it| it.are_members_settled);
         wait_until_settled(&self.caller, check).ok_or(SnapshotError::Unsettled)?;
-        let (mut files, mut record_count) = (Vec::new(), 0);
+        let (mut files, mut change_count) = (Vec::new(), 0);
         for core in 0..self.caller.node().layout.core_count {
             let rolled = self.unless_exhausted(self.caller.run_retryable(core, roll_logs()))?;
             let names = rolled.files.ok_or_else(|| not_on_disk(&self.caller))?;
             wait_until_sealed(&self.caller, core, &names)?;
             files.extend(names);
-            record_count += rolled.record_count;
+            change_count += rolled.change_count;
         }
         // A snapshot without those records must not replace the earlier ones.
         verify_snapshot_files(&self.caller.node().config.storage, self.data.directory(), &files)?;
@@ -288,7 +288,7 @@ impl Coordinator {
             bytes: metadata.bytes,
             took: self.started_at.elapsed(),
         };
-        Ok(Taken { info, metadata, record_count })
+        Ok(Taken { info, metadata, change_count })
     }
 }
 

@@ -184,8 +184,8 @@ pub(crate) struct SnapshotMetrics {
     /// The duration of the last snapshot.
     pub(crate) duration: Option<Duration>,
     pub(crate) count: u64,
-    /// Records written by all shards up to the last successful snapshot.
-    pub(crate) record_count: u64,
+    /// Changes made by all shards up to the last successful snapshot.
+    pub(crate) change_count: u64,
 }
 
 /// The directory of this node's part of a cluster-wide snapshot, or an error message.
@@ -250,7 +250,7 @@ impl Snapshots {
             succeeded: true,
             duration: None,
             count: 0,
-            record_count: 0,
+            change_count: 0,
         };
         let state = Mutex::new(SnapshotState {
             metrics,

@@ -202,7 +202,7 @@ impl<S> ReplicaStore<S> {
         });
 
         self.consumers.lease.on_cleared();
-        self.consumers.notify(StoreEvent::Cleared);
+        self.consumers.on_cleared();
         if let Some(changes) = &mut self.consumers.changes {
             changes.push_flushed(database, version);
         }

@@ -199,7 +199,7 @@ fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
     let seconds = |time: Option<Duration>| {
         time.map_or(-1, |it| i64::try_from(it.as_secs()).unwrap_or(i64::MAX))
     };
-    let changes = log.record_count.saturating_sub(snapshots.record_count);
+    let changes = data.totals.all.change_count.saturating_sub(snapshots.change_count);
     field(report, "rdb_changes_since_last_save", changes);
     field(report, "rdb_bgsave_in_progress", u8::from(snapshots.started_at.is_some()));
     field(report, "rdb_last_save_time", snapshots.saved_at.as_millis() / 1_000);
@@ -277,6 +277,7 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "pubsub_patterns", directory.topic_count(TopicKind::Pattern, Coverage::Node));
     field(report, "pubsubshard_channels", directory.topic_count(TopicKind::Shard, Coverage::Node));
     field(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
+    field(report, "migrate_cached_sockets", 0);
     field(report, "tracking_total_keys", data.totals.all.tracked_key_count);
     field(report, "tracking_total_items", data.totals.all.tracked_read_count);
     field(report, "tracking_total_prefixes", data.totals.all.tracked_prefix_count);
