@@ -1,5 +1,6 @@
 //! The records available to a transaction or script, and the execution of one request on them.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::name_of;
@@ -76,9 +77,9 @@ pub struct TxnScope<'s> {
     script: Option<&'static Command>,
     /// The first error that [aborts the transaction](Error::aborts_transaction).
     pub(crate) abort_reason: Option<Error>,
-
-    /// A key whose token is already known. Most scripts use a single key several times.
-    pub(crate) known_key: Option<Key<'s>>,
+    /// The declared keys, if their tokens are known, and the position of the one that was used last.
+    declared: &'s [Key<'s>],
+    last_used: Cell<usize>,
     /// Encoded entries of the messages that are sent with the reply. See [`crate::pubsub::published`].
     pub(crate) published: Vec<u8>,
     /// The bytes of keyspace events in `published`, or `None` once it reports their loss.
@@ -101,8 +102,8 @@ impl<'s> TxnScope<'s> {
             permissions: None,
             script: None,
             abort_reason: None,
-
-            known_key: None,
+            declared: &[],
+            last_used: Cell::new(0),
             published: Vec::new(),
             event_bytes: Some(0),
             denials: Vec::new(),
@@ -115,6 +116,12 @@ impl<'s> TxnScope<'s> {
     /// Sets the permissions that apply to scripts.
     pub(crate) fn with_permissions(mut self, permissions: Option<&'s dyn PermissionCheck>) -> Self {
         self.permissions = permissions;
+        self
+    }
+
+    /// Supplies the declared keys in the order of the arguments, so that they are not hashed again.
+    pub(crate) const fn with_keys(mut self, declared: &'s [Key<'s>]) -> Self {
+        self.declared = declared;
         self
     }
 
@@ -264,9 +271,16 @@ impl<'s> TxnScope<'s> {
         self.view.budget()
     }
 
+    /// Returns a key with its token. Requests use their keys in order, and scripts mostly repeat one.
     pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
-        if let Some(known) = self.known_key.filter(|known| known.bytes == bytes) {
-            return Key { bytes, token: known.token };
+        let last = self.last_used.get();
+        for position in [last + 1, last, 0] {
+            if let Some(known) = self.declared.get(position)
+                && (std::ptr::eq(known.bytes, bytes) || known.bytes == bytes)
+            {
+                self.last_used.set(position);
+                return Key { bytes, token: known.token };
+            }
         }
         self.view.key(bytes)
     }

@@ -10,7 +10,7 @@ use super::effects::Effects;
 use super::job::Access;
 use super::requests::{Grouping, Request, run_requests};
 use super::scope::{PermissionCheck, Reach, TxnScope};
-use super::{Command, Flag};
+use super::{Command, Flag, Run};
 use crate::error::Result;
 use crate::pubsub::published;
 use crate::resp::Protocol;
@@ -326,17 +326,30 @@ impl Transaction {
     pub(crate) fn reads(&self) -> impl Iterator<Item = (&[u8], Usage)> {
         let unreplied = (0..self.attempted_count()).filter(|index| self.reply(*index).is_none());
         let used = unreplied.flat_map(|index| {
-            let (command, args) = (self.command(index), self.args(index));
+            let command = self.command(index);
+            let mut args = self.args_from(index, 0);
             let usage = command.usage(args.len());
-            command.key_args(&args).into_iter().map(move |key| (key, usage))
+            // Most requests have one key, which is found without collecting their arguments.
+            let (only, all) = match command.run {
+                Run::Key(_) => (args.nth(command.keys.first), Vec::new()),
+                _ => (None, command.key_args(&self.args(index)).into_vec()),
+            };
+            only.into_iter().chain(all).map(move |key| (key, usage))
         });
         let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
         used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
     }
 
-    /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].
-    pub(crate) fn run(&self, view: &mut View, reach: Reach<'_>) -> Result<Replies> {
-        let scope = &mut TxnScope::new(view, reach).with_permissions(self.permissions.as_deref());
+    /// Runs the requests on the open write set of `shard`. `keys` are none or all of [`Transaction::keys`].
+    /// Fails like [`run_requests`].
+    pub(crate) fn run(
+        &self,
+        view: &mut View,
+        keys: &[Key<'_>],
+        reach: Reach<'_>,
+    ) -> Result<Replies> {
+        let permissions = self.permissions.as_deref();
+        let scope = &mut TxnScope::new(view, reach).with_permissions(permissions).with_keys(keys);
         let requests = (0..self.attempted_count()).map(|index| match self.reply(index) {
             Some(reply) => Request::Replied(reply),
             None => Request::Run(self.command(index), self.args(index)),

@@ -42,7 +42,7 @@ struct Script(Rc<Transaction>);
 
 impl Script {
     fn run(&self, view: &mut View, out: &mut Vec<u8>) -> PartOutcome {
-        let replies = view.transaction(|view| self.0.run(view, Reach::None));
+        let replies = view.transaction(|view| self.0.run(view, &[], Reach::None));
         match replies {
             Ok(replies) => out.extend(published::detach(&replies.out).0),
             Err(Halt::Wait(_)) => {}

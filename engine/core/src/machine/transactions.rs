@@ -119,8 +119,8 @@ impl Core {
         transaction: &Transaction,
     ) -> Option<Completed<Result<Replies, Error>>> {
         self.on_behalf_of(transaction.noloop_client, |core| {
-            core.try_run_on_keys(transaction.keys(), transaction.access(), |shard, _, reach| {
-                transaction.run(shard, reach)
+            core.try_run_on_keys(transaction.keys(), transaction.access(), |shard, keys, reach| {
+                transaction.run(shard, keys, reach)
             })
         })
     }
@@ -129,9 +129,9 @@ impl Core {
         let AtomicRequest { command, args, protocol, permissions, out, .. } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
-        let run = |shard: &mut View, token: Option<Token>, reach: Reach<'_>| {
-            let scope = &mut TxnScope::new(shard, reach).with_permissions(permissions);
-            scope.known_key = keys.first().zip(token).map(|(bytes, token)| Key { bytes, token });
+        let run = |shard: &mut View, keys: &[Key<'_>], reach: Reach<'_>| {
+            let scope =
+                &mut TxnScope::new(shard, reach).with_permissions(permissions).with_keys(keys);
             commit_or_abort(command, args, scope, protocol, out)?;
             published::attach(out, &scope.published);
             Ok(())
@@ -148,36 +148,34 @@ impl Core {
     }
 
     /// Runs work that writes several keys of one shard atomically. It needs
-    /// no locks, because nothing else runs in between. `work` receives the token of the first key.
+    /// no locks, because nothing else runs in between. `work` receives the keys with their tokens.
     fn try_run_on_keys<'k, T>(
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut View, Option<Token>, Reach<'_>) -> Result<T, Halt>,
+        work: impl FnOnce(&mut View, &[Key<'k>], Reach<'_>) -> Result<T, Halt>,
     ) -> Option<Completed<Result<T, Error>>> {
-        let mut tokens = keys.map(|key| self.shards.token_key().token(key)).peekable();
-        let first = tokens.peek().copied();
-        let home =
-            first.or_else(|| self.shards.first_token()).filter(|it| self.shards.owns(*it))?;
         let (layout, disk_queue, locks) = (self.shards.layout(), &self.disk_queue, &self.locks);
-        let is_available = |token| {
+        let is_available_at = |home, token| {
             layout.shard_of(token) == layout.shard_of(home)
                 && !must_wait(disk_queue, locks, token, access)
         };
-        let mut declared: SmallVec<[Token; 32]> = SmallVec::new();
-        for token in tokens {
+        let mut declared: SmallVec<[Key<'k>; 16]> = SmallVec::new();
+        let mut tokens: SmallVec<[Token; 16]> = SmallVec::new();
+        keys.map(|bytes| Key::new(self.shards.token_key(), bytes)).try_for_each(|key| {
+            self.shards.owns(key.token).then_some(())?;
             assert!(self.replication.is_none(), "replicated keys are modified one at a time");
-            if !is_available(token) || declared.len() == FAST_PATH_KEY_COUNT_MAX {
-                return None;
-            }
-            declared.push(token);
-        }
-        if locks.is_admission_closed() {
-            return None;
-        }
+            declared.push(key);
+            tokens.push(key.token);
+            (is_available_at(tokens[0], key.token) && tokens.len() <= FAST_PATH_KEY_COUNT_MAX)
+                .then_some(())
+        })?;
+        let home = tokens.first().copied().or_else(|| self.shards.first_token());
+        let home = home.filter(|_| !locks.is_admission_closed())?;
+        let is_available = |token| is_available_at(home, token);
         let shard = self.shards.by_token(home);
-        if declared.len() > 1 {
-            shard.prefetch(&declared);
+        if tokens.len() > 1 {
+            shard.prefetch(&tokens);
         }
         let reach =
             if self.replication.is_none() { Reach::Unlocked(&is_available) } else { Reach::None };
@@ -185,7 +183,7 @@ impl Core {
             shard.open_write_set();
         }
         shard.slice.start();
-        let mut result = work(shard, first, reach);
+        let mut result = work(shard, &declared, reach);
         shard.slice.end();
         match result {
             _ if access == Access::Read => {}

@@ -647,7 +647,7 @@ fn run_all(transactions: &Group, shard: &mut View, reach: Reach<'_>) -> Result<V
         if !replies.is_empty() && is_late(shard) {
             break;
         }
-        replies.push(transaction.run(shard, reach)?);
+        replies.push(transaction.run(shard, &[], reach)?);
     }
     Ok(replies)
 }

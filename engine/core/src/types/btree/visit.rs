@@ -99,17 +99,17 @@ impl Collection<'_> {
             return self.visit_leaf(frame, index(range.start)?..index(range.end)?, visit);
         }
         // The children that overlap the range, and the ranks of their entries.
-        let (mut children, mut ranks, mut sum) = (0..0, 0..0, 0);
-        for (size, count) in self.pager[frame].sizes().zip(1..) {
-            if sum < range.end {
-                (children.end, ranks.end) = (count, sum + size);
-            }
-            sum += size;
-            if sum <= range.start {
-                (children.start, ranks.start) = (count, sum);
+        let (mut children, mut ranks) = (0..0, 0..0);
+        let mut sizes = self.pager[frame].sizes();
+        while ranks.end < range.end
+            && let Some(size) = sizes.next()
+        {
+            (children.end, ranks.end) = (children.end + 1, ranks.end + size);
+            if ranks.end <= range.start {
+                (children.start, ranks.start) = (children.end, ranks.end);
             }
         }
-        intact((sum == total).then_some(()))?;
+        intact((ranks.end + sizes.sum::<u64>() == total).then_some(()))?;
         self.read_ahead(frame, children.clone(), |node, index| [node.child(index).ok(), None]);
         let first_unused = self.pager.next_frame();
         for index in visit.direction.order(children) {
