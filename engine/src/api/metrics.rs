@@ -242,7 +242,7 @@ fn write_wal(out: &mut String, log: &LogStats) {
     let help = "Bytes written for clients, padding included.";
     counter("wal_written_bytes_total", help, log.written_bytes);
     counter("wal_compacted_bytes_total", "Bytes rewritten by compaction.", log.compacted_bytes);
-    counter("wal_reads_total", "Records read from disk for clients.", log.read_count);
+    counter("wal_reads_total", "Reads from disk for clients.", log.read_count);
     counter("wal_read_errors_total", "Failed disk reads.", log.read_error_count);
     let help = "Damaged locations found, at startup or later.";
     counter("wal_corruptions_total", help, log.damaged_count);

@@ -95,7 +95,7 @@ pub struct LogStats {
     pub written_bytes: u64,
     /// Bytes rewritten by compaction.
     pub compacted_bytes: u64,
-    /// Records read from disk for clients.
+    /// Reads from disk for clients.
     pub read_count: u64,
     /// Corrupt regions found during recovery or since.
     pub damaged_count: u64,

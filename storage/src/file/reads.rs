@@ -1,13 +1,16 @@
 //! Loads records from disk for the commands that need them.
 //!
 //! A [`Ticket`] represents one or more records. They stay in memory until the ticket is released,
-//! however often they are read, and may then move into the cache.
+//! however often they are read, and may then move into the cache. Those in adjacent blocks share one read
+//! from disk, as do the pages of a value that was written at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 use gridkv_cluster::Instant;
+use smallvec::{SmallVec, smallvec};
 
 use super::format::{
     Kind, RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record,
@@ -26,6 +29,9 @@ const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 /// with its buffer.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
+/// A read of several records has at most this size. Cloud volumes count a longer one as several.
+const SHARED_READ_BYTES_MAX: usize = 256 << 10;
+
 /// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
     bytes: Bytes,
@@ -37,10 +43,10 @@ struct ReadBytes {
 
 impl ReadBytes {
     /// Copies a short record out of its blocks. Requests are charged only for the record, which may be
-    /// a hundredth of them.
-    fn without_padding(self, meta: &RecordMeta) -> Self {
+    /// a hundredth of them. A reply must not keep the other records of a shared read alive either.
+    fn without_padding(self, meta: &RecordMeta, is_shared: bool) -> Self {
         let len = record_bytes_max(meta.payload_bytes as usize);
-        if len >= BLOCK_BYTES {
+        if len >= BLOCK_BYTES && !is_shared {
             return self;
         }
         let record = &self.bytes[self.start..self.bytes.len().min(self.start + len)];
@@ -74,7 +80,9 @@ impl LoadedRecord {
 }
 
 struct InFlightRead {
-    request: ReadRequest,
+    /// At least one. They are in the same file, and `blocks` has no gap between them.
+    requests: SmallVec<[ReadRequest; 1]>,
+    blocks: Range<usize>,
     ticket: Ticket,
     started_at: Instant,
 }
@@ -226,20 +234,29 @@ impl ReadRequest {
         if self.needs_value { len } else { len.min(KEY_READ_BYTES) }
     }
 
-    fn buffer_len(&self) -> usize {
-        (offset_in_block(self.meta.location) + self.len()).next_multiple_of(BLOCK_BYTES)
+    /// Returns the offsets of the blocks to read, in bytes.
+    fn blocks(&self) -> Range<usize> {
+        let offset = self.meta.location.offset as usize;
+        offset - offset_in_block(self.meta.location)
+            ..(offset + self.len()).next_multiple_of(BLOCK_BYTES)
     }
 }
 
 impl<D: Disk> FileStorage<D> {
     /// Starts reading records. The ticket becomes ready when all reads have completed.
-    pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
+    pub(super) fn start_loading(
+        &mut self,
+        mut requests: Vec<ReadRequest>,
+        purpose: Purpose,
+    ) -> Ticket {
         let ticket = self.reads.open_ticket(purpose);
+        requests.sort_unstable_by_key(|it| it.meta.location);
         for request in requests {
             if !self.load_staged(request.key_id, &request.meta, ticket) {
-                self.start_read(request, ticket);
+                self.queue_read(request, ticket);
             }
         }
+        self.submit_reads();
         self.finish_if_done(ticket);
         ticket
     }
@@ -255,31 +272,39 @@ impl<D: Disk> FileStorage<D> {
         if parse_record(segment, staged).is_some_and(|it| it.header.kind == Kind::Delta) {
             return false;
         }
-        let mut bytes = Buffer::new();
         let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
-        bytes.extend_from_slice(&staged[..len]);
-        let data = ReadBytes { bytes: Bytes::from_owner(bytes), start: 0, is_entire: true };
+        let data =
+            ReadBytes { bytes: Bytes::copy_from_slice(&staged[..len]), start: 0, is_entire: true };
         self.insert_loaded(key_id, meta, data, ticket);
         true
     }
 
-    fn start_read(&mut self, request: ReadRequest, ticket: Ticket) {
+    fn queue_read(&mut self, request: ReadRequest, ticket: Ticket) {
         self.log.file_mut(request.meta.location.file).reader_count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
         self.reads.queued.push_back((request, ticket));
-        self.submit_reads();
     }
 
     fn submit_reads(&mut self) {
         while self.reads.in_flight_bytes < IN_FLIGHT_BYTES_MAX
             && let Some((request, ticket)) = self.reads.queued.pop_front()
         {
-            let (offset, buffer) = aligned_read(request.meta.location, request.len());
-            let file = request.meta.location.file;
+            let (file, mut blocks) = (request.meta.location.file, request.blocks());
+            let mut requests: SmallVec<[_; 1]> = smallvec![request];
+            while let Some((next, next_ticket)) = self.reads.queued.front()
+                && let Range { start, end } = next.blocks()
+                && (*next_ticket, next.meta.location.file) == (ticket, file)
+                && (blocks.start..=blocks.end).contains(&start)
+                && end.max(blocks.end) - blocks.start <= SHARED_READ_BYTES_MAX
+            {
+                blocks.end = end.max(blocks.end);
+                requests.extend(self.reads.queued.pop_front().map(|(request, _)| request));
+            }
+            let (offset, buffer) = (blocks.start as u64, zeroed(blocks.len()));
             let id = self.log.disk.submit(Op::Read { file, offset, buffer });
             self.reads.read_count += 1;
-            self.reads.in_flight_bytes += request.buffer_len();
-            let read = InFlightRead { request, ticket, started_at: self.log.now() };
+            self.reads.in_flight_bytes += blocks.len();
+            let read = InFlightRead { requests, blocks, ticket, started_at: self.log.now() };
             self.reads.in_flight.insert(id, read);
         }
     }
@@ -290,45 +315,61 @@ impl<D: Disk> FileStorage<D> {
         result: &io::Result<()>,
         buffer: Option<Buffer>,
     ) {
-        let read = self.reads.in_flight.remove(&id).expect("the read is in flight");
-        self.reads.in_flight_bytes -= read.request.buffer_len();
+        let InFlightRead { requests, blocks, ticket, .. } =
+            self.reads.in_flight.remove(&id).expect("the read is in flight");
+        self.reads.in_flight_bytes -= blocks.len();
+        let (buffer, is_shared) = (buffer.map(Bytes::from_owner), requests.len() > 1);
+        for request in requests {
+            let own = request.blocks();
+            let bytes = result.as_ref().map(|()| {
+                let buffer = buffer.as_ref().expect("a completed read returns its buffer");
+                buffer.slice(own.start - blocks.start..own.end - blocks.start)
+            });
+            let failure = self.complete_request(&request, bytes, is_shared, ticket).err();
+            let state = self.reads.state_mut(ticket);
+            state.reads_in_flight -= 1;
+            state.error = state.error.take().or(failure);
+        }
         self.submit_reads();
-        let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket, .. } = read;
+        self.finish_if_done(ticket);
+    }
+
+    /// Pins the record in the blocks that were read for `request`, or queues another read of it.
+    fn complete_request(
+        &mut self,
+        &ReadRequest { key_id, meta, needs_value }: &ReadRequest,
+        bytes: Result<Bytes, &io::Error>,
+        is_shared: bool,
+        ticket: Ticket,
+    ) -> Result<(), ReadError> {
         self.log.file_mut(meta.location.file).reader_count -= 1;
         let current = self.index.find(key_id);
-        let mut failure = None;
-        if current.is_none_or(|current| {
-            (current.location, current.version) != (meta.location, meta.version)
-        }) {
+        if current.is_none_or(|it| (it.location, it.version) != (meta.location, meta.version)) {
             // The record was relocated or overwritten. Read it again if the key still exists.
             if let Some(meta) = current
                 && !self.load_staged(key_id, &meta, ticket)
             {
-                self.start_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
+                self.queue_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
             }
-        } else if let Err(error) = result {
-            failure = Some(self.report_read_error(meta.location, error));
-        } else {
-            let bytes = buffer.expect("a completed read returns its buffer");
-            let start = offset_in_block(meta.location);
-            match self.verify(key_id, &meta, &bytes[start..], needs_value) {
-                Verdict::Valid { is_entire } => {
-                    let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire };
-                    self.insert_loaded(key_id, &meta, data, ticket);
-                }
-                Verdict::Truncated => {
-                    self.start_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
-                }
-                Verdict::Corrupt => {
-                    failure = Some(self.report_corruption(meta.location));
-                    self.repair_from_cache(key_id, &meta);
-                }
+            return Ok(());
+        }
+        let bytes = bytes.map_err(|error| self.report_read_error(meta.location, error))?;
+        let start = offset_in_block(meta.location);
+        match self.verify(key_id, &meta, &bytes[start..], needs_value) {
+            Verdict::Valid { is_entire } => {
+                let data = ReadBytes { bytes, start, is_entire }.without_padding(&meta, is_shared);
+                self.insert_loaded(key_id, &meta, data, ticket);
+            }
+            Verdict::Truncated => {
+                self.queue_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
+            }
+            Verdict::Corrupt => {
+                let error = self.report_corruption(meta.location);
+                self.repair_from_cache(key_id, &meta);
+                return Err(error);
             }
         }
-        let state = self.reads.state_mut(ticket);
-        state.reads_in_flight -= 1;
-        state.error = state.error.take().or(failure);
-        self.finish_if_done(ticket);
+        Ok(())
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
@@ -376,7 +417,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Pins a record for a ticket. Replaces an earlier copy that is stale or has only the key.
     fn insert_loaded(&mut self, key_id: KeyId, meta: &RecordMeta, data: ReadBytes, ticket: Ticket) {
-        let (location, data) = (meta.location, data.without_padding(meta));
+        let location = meta.location;
         let segment = self.log.file(location.file).id;
         let mut loaded = LoadedRecord { data, location, segment, pin_count: 1 };
         match self.reads.loaded.get_mut(&key_id) {
@@ -417,8 +458,8 @@ impl<D: Disk> FileStorage<D> {
         if self.load_staged(key_id, meta, ticket) {
             return Ok(ticket);
         }
-        let len = record_bytes_max(meta.payload_bytes as usize);
-        let (offset, mut bytes) = aligned_read(meta.location, len);
+        let blocks = ReadRequest { key_id, meta: *meta, needs_value: true }.blocks();
+        let (offset, mut bytes) = (blocks.start as u64, zeroed(blocks.len()));
         let start = offset_in_block(meta.location);
         self.reads.read_count += 1;
         let result = match self.log.disk.read_blocking(meta.location.file, offset, &mut bytes) {
@@ -433,7 +474,7 @@ impl<D: Disk> FileStorage<D> {
             return Err(error);
         }
         let data = ReadBytes { bytes: Bytes::from_owner(bytes), start, is_entire: true };
-        self.insert_loaded(key_id, meta, data, ticket);
+        self.insert_loaded(key_id, meta, data.without_padding(meta, false), ticket);
         Ok(ticket)
     }
 
@@ -482,13 +523,6 @@ enum Verdict {
 
 const fn offset_in_block(location: Location) -> usize {
     location.offset as usize % BLOCK_BYTES
-}
-
-/// Returns the file offset of the blocks that cover `len` bytes at `location`, and their buffer.
-fn aligned_read(location: Location, len: usize) -> (u64, Buffer) {
-    let start = offset_in_block(location);
-    let buffer = zeroed((start + len).next_multiple_of(BLOCK_BYTES));
-    (u64::from(location.offset) - start as u64, buffer)
 }
 
 #[cfg(test)]

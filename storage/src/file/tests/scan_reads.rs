@@ -99,6 +99,24 @@ fn cold_store(count: u32, value_bytes: usize) -> (Fixture, SimulatedDisk) {
 }
 
 #[test]
+fn adjacent_records_share_a_read() {
+    let (mut fx, disk) = cold_store(200, 8_000);
+    let (file, offset) = fx.location_of(&key(7));
+    disk.flip_bit(file, offset + 100, 0);
+    let keys: Vec<_> = (0..100).chain([150, 199]).rev().map(key).collect();
+    let keys: Vec<_> = keys.iter().map(|it| (contract::token_of(it), &it[..])).collect();
+    let before = disk.counts().read_count;
+    let ticket = fx.store.load_all(&keys);
+    assert!(matches!(fx.wait_for(ticket), Err(ReadError::Damaged { .. })));
+    // Four reads of 256 KiB, and one for each record behind a gap.
+    assert_eq!(disk.counts().read_count - before, 6);
+    for (token, name) in keys {
+        let found = fx.store.peek(token, name, fx.now).record().ok().flatten();
+        assert_eq!(found.map(|it| it.value), (name != key(7)).then_some(&[7; 8_000][..]));
+    }
+}
+
+#[test]
 fn concurrent_scans_complete() {
     let (mut fx, _) = cold_store(3_000, 50);
     let mut scanners: Vec<Scanner> = [false, false, true, false, true].map(Scanner::new).into();
