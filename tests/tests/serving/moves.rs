@@ -79,6 +79,21 @@ fn waiters_are_served_before_the_next_request() {
     assert!(info(&mut client, "moved_connections") > 0);
 }
 
+/// A move would have to wait for the earlier reply, which the client takes as the start of its wait.
+#[test]
+fn waiter_behind_a_reply_stays() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    for key in node.key_per_shard().iter().flat_map(|it| [it; 4]) {
+        let mut waiter = node.connect();
+        waiter.send_raw(format!("PING\r\nBLPOP {key} 0\r\n").as_bytes());
+        wait_for_blocked(&mut client, 1);
+        client.cmd(&format!("LPUSH {key} job"));
+        wait_for_blocked(&mut client, 0);
+    }
+    assert_eq!(info(&mut client, "moved_connections"), 0);
+}
+
 #[test]
 #[ignore = "slow"]
 fn connection_with_core_state_stays() {

@@ -168,7 +168,7 @@ fn subscribe_during_script(node: &Node, count: usize) -> Client {
                   while redis.call('PUBLISH', 'stop', '') == 0 do for i = 1, 1e5 do end end";
     writer.send_raw(&encode(&["EVAL", script, "1", "k", &count.to_string()]));
     // Each of these takes an event loop iteration, in which the script advances.
-    (0..5 + count / 10).for_each(|_| drop(client.cmd("PING")));
+    (0..5 + count / 20).for_each(|_| drop(client.cmd("PING")));
     subscriber.cmd("SUBSCRIBE __keyspace@0__:k");
     client.cmd("SUBSCRIBE stop");
     assert_eq!(writer.reply(), Value::Null);
@@ -180,7 +180,7 @@ fn subscribe_during_script(node: &Node, count: usize) -> Client {
 fn events_beyond_the_budget_are_reported() {
     let options = [("keyspace_events", "KA"), ("request_memory", "1MiB"), ("script_timeout", "1h")];
     let node = Node::start_with(SHAPES[0], &options);
-    let mut first = subscribe_during_script(&node, 3_000);
+    let mut first = subscribe_during_script(&node, 30_000);
     let lost = std::iter::repeat_with(|| first.reply()).find(|it| !matches!(it, Value::Array(_)));
     assert_contains(&error_text(&lost.unwrap()), &["events were missed"]);
 
@@ -190,6 +190,17 @@ fn events_beyond_the_budget_are_reported() {
     let script = "for i = 1, 1e5 do redis.call('INCR', KEYS[1]) end";
     assert_eq!(client.call(&["EVAL", script, "1", "k"]), Value::Null);
     assert_contains(&error_text(&second.reply()), &["events were missed"]);
+    let mut third = node.connect();
+    third.cmd("SUBSCRIBE __keyspace@0__:other");
+    let script = "for i = 1, 15000 do redis.call('INCR', KEYS[1]) end \
+                  for i = 1, 90 do redis.call('PUBLISH', 'c', ARGV[1]) end";
+    assert_eq!(client.call(&["EVAL", script, "1", "k", &"m".repeat(10_000)]), Value::Null);
+
+    // The events of other classes take no room.
+    client.cmd_ok("CONFIG SET notify-keyspace-events Kg");
+    let script = "for i = 1, 1e5 do redis.call('INCR', KEYS[1]) end redis.call('DEL', KEYS[1])";
+    assert_eq!(client.call(&["EVAL", script, "1", "other"]), Value::Null);
+    assert_eq!(next_message(&mut third), ["message", "__keyspace@0__:other", "del"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use gridkv_cluster::model::token::hidden::is_hidden;
 
 use super::{Command, Flag, Options, is_keyword};
 use crate::pubsub::changed::{ChangedKeys, Detail, Write};
-use crate::pubsub::events::Event;
+use crate::pubsub::events::{Event, EventFlags};
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::shard::View;
@@ -126,7 +126,8 @@ fn finish(
 ) -> Vec<u8> {
     let mut writes = changed.writes.take().unwrap_or_default();
     writes.retain(|it| !is_hidden(&it.key));
-    reply.map(|reply| encode(command, args, reply, &writes)).unwrap_or_default()
+    let flags = changed.directory().event_flags();
+    reply.map(|reply| encode(command, args, reply, &writes, flags)).unwrap_or_default()
 }
 
 /// Attaches the event of a forwarded `DEL`, whose result has no room for it, to the empty `reply`.
@@ -171,17 +172,18 @@ fn main_event(command: &Command, has: impl Fn(&str) -> bool) -> (u8, &'static st
 /// Encodes the events of one command. The first event of a new key follows the event `new`.
 struct EventEncoder<'a> {
     entries: Vec<u8>,
+    flags: EventFlags,
     /// The new keys that have no event yet, in the order of their events.
     created: VecDeque<&'a [u8]>,
 }
 
 impl<'a> EventEncoder<'a> {
-    fn new(command: &Command, writes: &'a [Write]) -> Self {
+    fn new(command: &Command, writes: &'a [Write], flags: EventFlags) -> Self {
         // Valkey deletes the key that these commands replace.
         let recreates = matches!(command.name, "copy" | "rename" | "restore");
         let is_new = |write: &&Write| write.is_new || (recreates && !write.is_deletion);
         let created = writes.iter().filter(is_new).map(|it| &*it.key).collect();
-        Self { entries: Vec::new(), created }
+        Self { entries: Vec::new(), flags, created }
     }
 
     fn emit(&mut self, class: u8, name: &str, key: &[u8]) {
@@ -191,12 +193,20 @@ impl<'a> EventEncoder<'a> {
             self.created.pop_front();
             Event { class: b'n', name: b"new", key }.encode(&mut self.entries);
         }
-        Event { class, name: name.as_bytes(), key }.encode(&mut self.entries);
+        if self.flags.generates(class) {
+            Event { class, name: name.as_bytes(), key }.encode(&mut self.entries);
+        }
     }
 }
 
-fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> Vec<u8> {
-    let mut encoder = EventEncoder::new(command, writes);
+fn encode(
+    command: &Command,
+    args: &[&[u8]],
+    reply: &[u8],
+    writes: &[Write],
+    flags: EventFlags,
+) -> Vec<u8> {
+    let mut encoder = EventEncoder::new(command, writes, flags);
     let mut emit = |class, name: &str, key: &[u8]| encoder.emit(class, name, key);
     let options = options(command, args);
     let has = |option: &str| options.iter().any(|it| is_keyword(it, option));

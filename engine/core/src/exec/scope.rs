@@ -24,10 +24,11 @@ use crate::shard::{Key, Role, View};
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
 
-/// The keyspace events of a transaction may take one in this many bytes of its memory budget. The
-/// second figure applies while they have no subscriber. [`Event::LOSS`] replaces the rest.
-const EVENT_MEMORY_DIVISOR: usize = 2;
-const UNWANTED_EVENT_MEMORY_DIVISOR: usize = 32;
+/// The bytes of keyspace events that a transaction keeps, up to half of its memory budget. No core would
+/// queue more. [`Event::LOSS`] replaces the rest.
+const EVENT_BYTES_MAX: usize = 128 << 20;
+/// The same while they have no subscriber. A cluster replicates them with the reply nevertheless.
+const UNWANTED_EVENT_BYTES_MAX: usize = 256 << 10;
 
 /// The error of a write while `min_replicas` is not met.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
@@ -67,6 +68,14 @@ pub(crate) enum Ending {
     Failed,
 }
 
+/// The keyspace events among the published entries of a transaction.
+#[derive(Clone, Copy, Default)]
+struct KeptEvents {
+    bytes: usize,
+    /// True once they end with [`Event::LOSS`].
+    is_incomplete: bool,
+}
+
 /// The shard on which a transaction runs, and the state that its requests share.
 pub struct TxnScope<'s> {
     pub(crate) view: &'s mut View,
@@ -82,8 +91,7 @@ pub struct TxnScope<'s> {
     last_used: Cell<usize>,
     /// Encoded entries of the messages that are sent with the reply. See [`crate::pubsub::published`].
     pub(crate) published: Vec<u8>,
-    /// The bytes of keyspace events in `published`, or `None` once it reports their loss.
-    event_bytes: Option<usize>,
+    events: KeptEvents,
     /// The entries for the denials of the running script. Unlike messages, they survive its failure.
     denials: Vec<u8>,
     /// The same for the commands of the script, if a monitor wants them.
@@ -105,7 +113,7 @@ impl<'s> TxnScope<'s> {
             declared: &[],
             last_used: Cell::new(0),
             published: Vec::new(),
-            event_bytes: Some(0),
+            events: KeptEvents::default(),
             denials: Vec::new(),
             monitor_lines: Vec::new(),
             statistics: Statistics::default(),
@@ -176,13 +184,18 @@ impl<'s> TxnScope<'s> {
         if bytes > max_bytes {
             return Some(Error::RequestMemory { max_bytes }.into());
         }
-        working_memory::charge(MemoryUse::Replies, bytes);
+        working_memory::charge(MemoryUse::Replies, bytes + self.events.bytes);
         None
     }
 
-    /// Like [`Self::size_error`], for the replies so far and for the messages and events so far.
+    /// Like [`Self::size_error`], for the replies so far and for the messages so far.
     fn output_error(&self, replies: &[u8]) -> Option<Failure> {
-        self.size_error(replies.len().max(self.published.len()))
+        self.size_error(replies.len().max(self.message_bytes()))
+    }
+
+    /// Returns the size of the published entries other than events, which never make a request fail.
+    const fn message_bytes(&self) -> usize {
+        self.published.len().saturating_sub(self.events.bytes)
     }
 
     pub(crate) fn may_read_all_keys(&self, command: &Command, args: &[&[u8]]) -> bool {
@@ -236,11 +249,11 @@ impl<'s> TxnScope<'s> {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         let savepoint = self.view.savepoint();
-        let (published_len, event_bytes) = (self.published.len(), self.event_bytes);
+        let (published_len, events) = (self.published.len(), self.events);
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
-            self.event_bytes = event_bytes;
+            self.events = events;
         }
         self.view.end_savepoint(savepoint, result.is_ok());
         result
@@ -259,7 +272,7 @@ impl<'s> TxnScope<'s> {
     /// cluster, which does not depend on the node that runs the transaction.
     fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
         crate::pubsub::check_channel(channel)?;
-        self.size_error(self.published.len() + channel.len() + payload.len())
+        self.size_error(self.message_bytes() + channel.len() + payload.len())
             .map_or(Ok(()), Err)?;
         Entry::Message { kind, channel, payload }.encode(&mut self.published);
         let (audience, steps) = self.changed_keys().directory().audience(kind, channel);
@@ -293,20 +306,23 @@ impl EventSink for TxnScope<'_> {
     }
 
     fn awaits_subscribers(&mut self) -> bool {
-        self.event_bytes.is_some() && self.view.awaits_subscribers()
+        !self.events.is_incomplete && self.view.awaits_subscribers()
     }
 
     fn send_events(&mut self, entries: Vec<u8>, _: &mut Vec<u8>) {
-        let Some(bytes) = self.event_bytes.map(|it| it + entries.len()) else { return };
+        if entries.is_empty() || self.events.is_incomplete {
+            return;
+        }
         let is_wanted = self.changed_keys().directory().wants_events();
-        let divisor = if is_wanted { EVENT_MEMORY_DIVISOR } else { UNWANTED_EVENT_MEMORY_DIVISOR };
-        if entries.is_empty() || bytes <= self.view.request_bytes_max() / divisor {
+        let bytes_max = if is_wanted { EVENT_BYTES_MAX } else { UNWANTED_EVENT_BYTES_MAX };
+        let (start, bytes) = (self.published.len(), self.events.bytes + entries.len());
+        if bytes <= bytes_max.min(self.view.request_bytes_max() / 2) {
             self.published.extend(entries);
-            self.event_bytes = Some(bytes);
         } else {
             Event::LOSS.encode(&mut self.published);
-            self.event_bytes = None;
+            self.events.is_incomplete = true;
         }
+        self.events.bytes += self.published.len() - start;
     }
 }
 

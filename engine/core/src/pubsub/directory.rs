@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
@@ -273,7 +273,7 @@ pub struct Directory {
     wants_events: AtomicBool,
     wants_new_keys: AtomicBool,
     are_events_enabled: AtomicBool,
-    are_new_keys_enabled: AtomicBool,
+    event_flags: AtomicU16,
     /// The clients of this node that have sent `MONITOR`.
     monitor_count: AtomicI32,
     watched_keys: KeyFilter,
@@ -416,14 +416,19 @@ impl Directory {
 
     pub(super) fn set_event_flags(&self, flags: EventFlags) {
         self.are_events_enabled.store(flags.covers_commands(), Ordering::Release);
-        self.are_new_keys_enabled.store(flags.is_enabled() && flags.has(b'n'), Ordering::Release);
+        self.event_flags.store(flags.0, Ordering::Release);
+    }
+
+    /// Returns the setting `keyspace_events` of this node.
+    pub(crate) fn event_flags(&self) -> EventFlags {
+        EventFlags(self.event_flags.load(Ordering::Acquire))
     }
 
     /// Returns true if the class `n` is enabled on this node, or if a client of another node receives it.
     #[inline]
     pub(crate) fn wants_new_keys(&self) -> bool {
         self.wants_new_keys.load(Ordering::Acquire)
-            || self.are_new_keys_enabled.load(Ordering::Acquire)
+            || (self.are_events_enabled() && self.event_flags().has(b'n'))
     }
 
     /// Returns true if a client of this node is a monitor.

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A core subscribes to the topic while events are enabled on its node and one of its clients may
-//! want them. While the topic has a subscriber, all nodes generate the events of all classes, and
-//! the subscriber's core filters them. Only the class `n` is requested separately, because it makes
+//! want them. While the topic has a subscriber, all nodes generate events, and the subscriber's
+//! core filters them by its own setting. Only the class `n` is requested separately, because it makes
 //! every write read its key. [`crate::exec::events`] names the events of commands.
 
 use std::fmt;
@@ -24,7 +24,7 @@ const CLASS_BITS: u16 = (1 << (LETTERS.len() - 2)) - 1;
 
 /// The value of `notify-keyspace-events`: classes of events, and the channels that report them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EventFlags(u16);
+pub struct EventFlags(pub(super) u16);
 
 fn bit(letter: u8) -> Option<u16> {
     LETTERS.iter().position(|it| *it == letter).map(|at| 1 << at)
@@ -40,6 +40,12 @@ impl EventFlags {
     /// Returns true if commands can have events, apart from expiries and evictions.
     pub(super) fn covers_commands(self) -> bool {
         self.is_enabled() && b"g$lshztn".iter().any(|class| self.has(*class))
+    }
+
+    /// Returns true if the commands of a node with this setting generate the events of `class`. A node
+    /// without events generates all classes for the subscribers of others.
+    pub(crate) fn generates(self, class: u8) -> bool {
+        !self.is_enabled() || self.has(class)
     }
 
     pub(super) const fn is_enabled(self) -> bool {

@@ -283,7 +283,7 @@ impl<X> Sender<'_, X> {
     {
         let (flags, database) =
             (subscriptions.event_flags, format!("{}__:", Database::of(key).index()));
-        if class == Event::LOSS.class && flags.covers_commands() {
+        if class == Event::LOSS.class {
             return report_lost_events(subscriptions, version, self.connections);
         }
         let (stored, key) = (key, name_of(key));

@@ -132,9 +132,12 @@ impl Server {
     }
 }
 
-/// Returns true if a connection can move to `core` for the sake of a blocking command.
+/// Returns true if a connection can move to `core` for the sake of a blocking command. It must be
+/// able to do so at once, or later waiters would overtake it.
 pub(crate) fn may_wait_at(state: &ServerState, session: &Session, core: usize) -> bool {
     state.now >= session.transport.settled_at
+        && session.is_drained()
+        && session.sending_bytes == 0
         && may_begin_move(state, session, core)
         && state.shared.loads[core].client_count() < average_load(state) + WAITER_SURPLUS_MAX
 }
