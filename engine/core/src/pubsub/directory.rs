@@ -363,14 +363,14 @@ impl Directory {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a blocked client and subscribes this node to its keys. Also returns true if the
+    /// Queues a blocked client and subscribes this node to its keys. Returns true if the
     /// client must retry at once.
     pub fn add_waiter(
         &self,
-        waiter: Waiter,
+        waiter: (Ticket, Waiter),
         keys: &[&[u8]],
         interest: &Interest,
-    ) -> (Ticket, bool) {
+    ) -> bool {
         self.waiters().join(waiter, keys, interest, |key| {
             self.update_local(&Topic { kind: TopicKind::Key, name: key.to_vec() }, |it| {
                 it.count += 1;

@@ -2,8 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - Clients that compete for the same elements share a queue, in order of arrival. A change wakes
-//!   only the first. Readers of a stream consume nothing, so all of them are woken.
+//! - Clients that compete for the same elements share a queue, in order of arrival, however long their
+//!   first attempts have taken. A change wakes only the first. Readers of a stream consume nothing, so
+//!   all of them are woken.
 //! - A client that reaches the front of a queue is woken unless the key is known to be empty, so a
 //!   wake-up is never lost with a client that leaves. A client that finds nothing keeps its place.
 //! - A queued client tries only the keys for which it is first.
@@ -142,6 +143,7 @@ impl WatchedKey {
 #[derive(Debug, Default)]
 pub struct Waiters {
     keys: BTreeMap<Vec<u8>, WatchedKey>,
+    latest: Ticket,
     joined_count: u64,
     left_count: u64,
 }
@@ -187,7 +189,7 @@ impl Waiters {
         interest: &Interest,
         is_untried: bool,
     ) -> Turn {
-        let (latest, mut turn) = (Ticket(self.joined_count), Turn::default());
+        let (latest, mut turn) = (self.latest, Turn::default());
         for (index, key) in keys.iter().enumerate() {
             let Some(queue) = self.queue_mut(key, interest) else { continue };
             let Some((first, waiter)) = queue.waiters.first_key_value() else { continue };
@@ -225,17 +227,23 @@ impl Waiters {
         self.keys.get_mut(key)?.queues.get_mut(interest)
     }
 
-    /// Queues a client, and calls `watch` for each key that was not watched. Also returns true if
+    /// Returns the place of a client whose command has just arrived, in case it has to wait.
+    pub const fn arrive(&mut self) -> Ticket {
+        self.latest.0 += 1;
+        self.latest
+    }
+
+    /// Queues a client, and calls `watch` for each key that was not watched. Returns true if
     /// the client must retry, because it may have missed a change and no other client precedes it.
     pub(super) fn join(
         &mut self,
-        waiter: Waiter,
+        (ticket, waiter): (Ticket, Waiter),
         keys: &[&[u8]],
         interest: &Interest,
         mut watch: impl FnMut(&[u8]),
-    ) -> (Ticket, bool) {
+    ) -> bool {
         self.joined_count += 1;
-        let (ticket, mut must_retry) = (Ticket(self.joined_count), *interest == Interest::Stream);
+        let mut must_retry = *interest == Interest::Stream;
         for key in keys {
             let watched = self.keys.entry(key.to_vec()).or_insert_with(|| {
                 watch(key);
@@ -243,10 +251,10 @@ impl Waiters {
             });
             watched.is_recent = true;
             let queue = &mut watched.queues.entry(interest.clone()).or_default().waiters;
-            must_retry |= queue.is_empty();
+            must_retry |= queue.first_key_value().is_none_or(|(first, _)| ticket < *first);
             queue.insert(ticket, waiter);
         }
-        (ticket, must_retry)
+        must_retry
     }
 
     /// Removes a client that joined with these arguments. Returns the clients to wake.
@@ -301,10 +309,30 @@ mod tests {
         Waiter { core: 1, connection: 7 },
     ];
 
+    fn join(
+        waiters: &mut Waiters,
+        waiter: Waiter,
+        keys: &[&[u8]],
+        interest: &Interest,
+    ) -> (Ticket, bool) {
+        let ticket = waiters.arrive();
+        (ticket, waiters.join((ticket, waiter), keys, interest, |_| {}))
+    }
+
+    #[test]
+    fn slow_first_attempt_keeps_its_place() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        let early = waiters.arrive();
+        join(&mut waiters, CLIENTS[1], KEYS, list);
+        let must_retry = waiters.join((early, CLIENTS[0]), KEYS, list, |_| {});
+        assert!(must_retry, "the other client may have been woken for an element");
+        assert_eq!(waiters.on_change(Some(b"a"), Some(b"list")), CLIENTS[..1]);
+    }
+
     #[test]
     fn consumers_are_woken_in_order_of_arrival() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
-        let joined = CLIENTS.map(|it| waiters.join(it, KEYS, list, |_| {}));
+        let joined = CLIENTS.map(|it| join(&mut waiters, it, KEYS, list));
         assert_eq!(joined.map(|it| it.1), [true, false, false]);
         assert_eq!(waiters.on_change(Some(b"a"), Some(b"list")), CLIENTS[..1]);
         assert_eq!(waiters.on_change(Some(b"a"), Some(b"zset")), []);
@@ -315,7 +343,7 @@ mod tests {
     #[test]
     fn backlog_lets_new_clients_skip_the_queue() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
-        let tickets = [CLIENTS[0]; 10].map(|it| waiters.join(it, KEYS, list, |_| {}).0);
+        let tickets = [CLIENTS[0]; 10].map(|it| join(&mut waiters, it, KEYS, list).0);
         assert!(waiters.must_queue(&[b"b", b"a"], list) && !waiters.must_queue(&[b"b"], list));
         tickets[..9].iter().for_each(|it| drop(waiters.leave(*it, KEYS, list)));
         assert!(!waiters.must_queue(KEYS, list));
@@ -326,7 +354,7 @@ mod tests {
     #[test]
     fn new_client_tries_a_key_of_another_type() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
-        waiters.join(CLIENTS[0], KEYS, list, |_| {});
+        join(&mut waiters, CLIENTS[0], KEYS, list);
         for (name, must_queue) in
             [("string", false), ("none", true), ("zset", false), ("list", true)]
         {
@@ -339,7 +367,7 @@ mod tests {
     fn successor_is_woken_only_after_a_change() {
         for change_count in 0..2 {
             let (mut waiters, list) = (Waiters::default(), &Interest::List);
-            let [first, ..] = CLIENTS.map(|it| waiters.join(it, KEYS, list, |_| {}).0);
+            let [first, ..] = CLIENTS.map(|it| join(&mut waiters, it, KEYS, list).0);
             waiters.on_retry(first, KEYS, list, false);
             (0..change_count).for_each(|_| drop(waiters.on_change(None, None)));
             waiters.on_empty(Some(first), KEYS, list);
@@ -351,8 +379,8 @@ mod tests {
     fn client_tries_only_keys_where_it_is_first() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
         let both: &[&[u8]] = &[b"a", b"b"];
-        let (first, _) = waiters.join(CLIENTS[0], KEYS, list, |_| {});
-        let (second, _) = waiters.join(CLIENTS[1], both, list, |_| {});
+        let (first, _) = join(&mut waiters, CLIENTS[0], KEYS, list);
+        let (second, _) = join(&mut waiters, CLIENTS[1], both, list);
         assert_eq!(waiters.on_retry(second, both, list, false).keys, [1]);
         waiters.leave(first, KEYS, list);
         assert_eq!(waiters.on_retry(second, both, list, false).keys, [0, 1]);
@@ -363,9 +391,9 @@ mod tests {
     fn new_client_skips_only_keys_found_empty() {
         let (mut waiters, list) = (Waiters::default(), &Interest::List);
         let keys: &[&[u8]] = &[b"high", b"a", b"low"];
-        let (first, _) = waiters.join(CLIENTS[0], KEYS, list, |_| {});
+        let (first, _) = join(&mut waiters, CLIENTS[0], KEYS, list);
         waiters.on_retry(first, KEYS, list, false);
-        let (second, _) = waiters.join(CLIENTS[1], keys, list, |_| {});
+        let (second, _) = join(&mut waiters, CLIENTS[1], keys, list);
         let turn = Turn { keys: vec![0], is_partial: true, woken: vec![CLIENTS[0]] };
         assert_eq!(waiters.on_retry(second, keys, list, true), turn);
         assert_eq!(waiters.on_empty(Some(first), KEYS, list), [], "that attempt began too early");
@@ -378,7 +406,7 @@ mod tests {
     #[test]
     fn readers_are_all_woken_until_they_leave() {
         let mut waiters = Waiters::default();
-        let joined = CLIENTS.map(|it| waiters.join(it, KEYS, &Interest::Stream, |_| {}));
+        let joined = CLIENTS.map(|it| join(&mut waiters, it, KEYS, &Interest::Stream));
         assert_eq!(waiters.take_unused().count() + waiters.take_unused().count(), 0);
         assert_eq!(waiters.on_change(None, None), CLIENTS);
         assert!(joined.iter().all(|it| waiters.leave(it.0, KEYS, &Interest::Stream).is_empty()));

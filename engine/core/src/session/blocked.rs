@@ -70,11 +70,12 @@ impl<H: Host> Session<H> {
             return self.follow(host, route, header, header.command, args);
         };
         let directory = host.router().directory();
-        if directory.is_observed()
-            && directory.waiters().must_queue(&command.keys(), command.interest())
-        {
+        let mut waiters = directory.waiters();
+        let place = waiters.arrive();
+        if directory.is_observed() && waiters.must_queue(&command.keys(), command.interest()) {
             command.queue_first();
         }
+        drop(waiters);
         let deadline = command.timeout().filter(|it| *it < TIMEOUT_MAX).map(|it| host.now() + it);
         let (is_muted, charge) = (self.is_muted(), host.accounts_for(&self.client.user).charge());
         let (start, is_attempting) = (host.on_deferred(args), false);
@@ -86,6 +87,7 @@ impl<H: Host> Session<H> {
             arrived_at,
             deadline,
             is_postponed: false,
+            place,
             ticket,
             is_muted,
             users_version: self.client.users_version,
@@ -310,7 +312,8 @@ impl<H: Host> Session<H> {
         let waiter = Waiter { core: host.core().id(), connection: self.connection.into() };
         let (directory, keys) = (host.router().directory(), blocked.command.keys());
         let version = directory.interest_version();
-        let (ticket, must_retry) = directory.add_waiter(waiter, &keys, blocked.command.interest());
+        let ticket = blocked.place;
+        let must_retry = directory.add_waiter((ticket, waiter), &keys, blocked.command.interest());
         if directory.interest_version() != version {
             // Other nodes report no changes until they know of the keys.
             let keys = keys.into_iter().map(<[u8]>::to_vec).collect();

@@ -30,7 +30,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct Node {
     directory: Directory,
-    consumers: BTreeMap<u64, (BlockingCommand, Option<Ticket>)>,
+    /// Each has its ticket twice: while it is queued, and from its arrival on.
+    consumers: BTreeMap<u64, (BlockingCommand, Option<Ticket>, Ticket)>,
     recheck_at: Instant,
     has_input: bool,
     in_flight_count: usize,
@@ -120,7 +121,7 @@ impl Queue {
             command.queue_first();
         }
         self.last_tag += 1;
-        node.consumers.insert(self.last_tag, (command, None));
+        node.consumers.insert(self.last_tag, (command, None, node.directory.waiters().arrive()));
     }
 
     pub(super) fn consumer_count(&self) -> usize {
@@ -143,7 +144,7 @@ impl Queue {
             node.on_change(None);
         }
         node.has_input = false;
-        while let Some((action, tag, (command, ticket))) =
+        while let Some((action, tag, (command, ticket, place))) =
             node.consumers.iter_mut().find_map(|(tag, it)| Some((it.0.poll()?, *tag, it)))
         {
             match action {
@@ -158,12 +159,12 @@ impl Queue {
                 }
                 Action::Postpone => {}
                 Action::Join => {
-                    let (new, must_retry) = node.directory.add_waiter(
-                        Waiter { core: 0, connection: tag },
+                    let must_retry = node.directory.add_waiter(
+                        (*place, Waiter { core: 0, connection: tag }),
                         KEYS,
                         &Interest::List,
                     );
-                    *ticket = Some(new);
+                    *ticket = Some(*place);
                     if must_retry {
                         command.wake();
                     }
@@ -200,7 +201,7 @@ impl Queue {
     }
 
     pub(super) fn complete(&mut self, tag: u64, reply: Result<Vec<u8>, String>) {
-        if let Some((command, _)) = self
+        if let Some((command, ..)) = self
             .nodes
             .values_mut()
             .find_map(|it| it.consumers.get_mut(&tag).inspect(|_| it.has_input = true))

@@ -45,6 +45,8 @@ pub(in crate::session) struct Blocked<H: HostTypes> {
     pub(in crate::session) deadline: Option<H::Time>,
     /// True if the command does nothing until `deadline`.
     pub(in crate::session) is_postponed: bool,
+    /// Its place in the order of arrival, and the same while it is in the queues.
+    pub(in crate::session) place: Ticket,
     pub(in crate::session) ticket: Option<Ticket>,
     pub(in crate::session) is_muted: bool,
     /// The version of the user table that has permitted the command.

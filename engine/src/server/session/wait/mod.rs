@@ -93,7 +93,9 @@ pub(super) fn start(
     let (core, connection) = (state.id, session.connection);
     // Without keys, it joins no queue, but counts as a blocked client.
     let waiter = Waiter { core, connection: connection.into() };
-    let (ticket, _) = state.routing.router.directory().add_waiter(waiter, &[], &Interest::List);
+    let directory = state.routing.router.directory();
+    let ticket = directory.waiters().arrive();
+    directory.add_waiter((ticket, waiter), &[], &Interest::List);
     let (sender, interruption) = oneshot::async_channel();
     let (start, is_muted) = (state.recorder.requests.defer_reply(args), session.is_muted());
     let waiting = Waiting { request, start, ticket, is_muted, interrupt: Some(sender) };
