@@ -284,6 +284,7 @@ impl<H: Host> Session<H> {
     pub fn reject(&mut self, host: &mut H, failure: &Failure) {
         self.flush_merged(host);
         host.count_error(failure.to_string().as_bytes());
+        self.client.place = None;
         if let Some(multi) = &mut self.client.multi {
             multi.is_aborted = true;
         }

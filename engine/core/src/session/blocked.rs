@@ -55,6 +55,7 @@ impl<H: Host> Session<H> {
                 .is_some();
         if must_move {
             self.affinity.elect(core);
+            self.client.place.get_or_insert_with(|| host.router().directory().waiters().arrive());
         }
         must_move
     }
@@ -71,7 +72,7 @@ impl<H: Host> Session<H> {
         };
         let directory = host.router().directory();
         let mut waiters = directory.waiters();
-        let place = waiters.arrive();
+        let place = self.client.place.take().unwrap_or_else(|| waiters.arrive());
         if directory.is_observed() && waiters.must_queue(&command.keys(), command.interest()) {
             command.queue_first();
         }

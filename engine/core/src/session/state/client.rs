@@ -12,6 +12,7 @@ use crate::acl::User;
 use crate::exec::Command;
 use crate::exec::transaction::Transaction;
 use crate::pubsub::tracking::Mode;
+use crate::pubsub::waiters::Ticket;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::session::HostTypes;
@@ -68,6 +69,8 @@ pub struct ClientProfile<H: HostTypes> {
     pub active_at: H::Time,
     /// The command of its latest request.
     pub last_command: Option<&'static Command>,
+    /// The place among the waiters of a blocking command for which the connection is moving.
+    pub(in crate::session) place: Option<Ticket>,
     /// True if the connection must be closed once its replies are sent.
     pub wants_close: bool,
     /// True while a blocking command waits for its keys, or for replicas.
@@ -100,6 +103,7 @@ impl<H: HostTypes> ClientProfile<H> {
             reply_mode: ReplyMode::On,
             active_at: now,
             last_command: None,
+            place: None,
             wants_close: false,
             is_blocked: false,
             consistency: Level::Quorum,
