@@ -40,7 +40,7 @@ pub(super) fn create(block_count: u64, write_zeros: bool) -> Op {
 pub(super) fn write(block: u64, block_count: usize, byte: u8, is_durable: bool) -> Op {
     let mut buffer = zeroed(block_count * BLOCK_BYTES);
     buffer.fill(byte);
-    Op::Write { file: FILE, offset: block * BLOCK, buffer, is_durable }
+    Op::Write { file: FILE, offset: block * BLOCK, buffer: buffer.into(), is_durable }
 }
 
 pub(super) fn read(block: u64, block_count: usize) -> Op {

@@ -22,6 +22,7 @@ mod space;
 mod wakeup;
 
 use std::io;
+use std::rc::Rc;
 
 use gridkv_cluster::Instant;
 use rkyv::util::AlignedVec;
@@ -111,8 +112,8 @@ pub enum Op {
         file: FileId,
         /// Offset in the file, in bytes.
         offset: u64,
-        /// The data. Its length is a multiple of [`BLOCK_BYTES`].
-        buffer: Buffer,
+        /// The data. Its length is a multiple of [`BLOCK_BYTES`]. The caller may keep reading it.
+        buffer: Rc<Buffer>,
         /// True if the write must be durable on completion.
         is_durable: bool,
     },
@@ -160,7 +161,7 @@ pub struct Completion {
     pub id: OpId,
     /// `Ok` only if the entire operation succeeded.
     pub result: io::Result<()>,
-    /// The buffer of a read or a write.
+    /// The buffer of a read, or of a write whose caller has kept no reference to it.
     pub buffer: Option<Buffer>,
 }
 

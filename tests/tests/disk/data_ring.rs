@@ -88,7 +88,12 @@ impl Log for OneBlockStore {
         if self.is_ready && self.in_flight.is_none() && self.durable < self.appended {
             self.in_flight = Some(self.appended);
             let buffer = zeroed(4_096);
-            self.disk.submit(Op::Write { file: FILE, offset: 0, buffer, is_durable: true });
+            self.disk.submit(Op::Write {
+                file: FILE,
+                offset: 0,
+                buffer: buffer.into(),
+                is_durable: true,
+            });
             self.write_count.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -147,7 +147,7 @@ impl Creation {
                 if offset == self.bytes {
                     self.sync_file()
                 } else {
-                    self.write_zero_chunk(offset, buffer)
+                    self.write_zero_chunk(offset, Rc::unwrap_or_clone(buffer))
                 }
             }
             Step::SyncFile => {
@@ -209,7 +209,12 @@ impl Creation {
         let len = (self.bytes - offset).min(ZERO_CHUNK_BYTES);
         buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
         let fd = self.shared_fd();
-        Progress::Next(Operation::Write { fd, offset, buffer, durable: Some(self.method) })
+        Progress::Next(Operation::Write {
+            fd,
+            offset,
+            buffer: buffer.into(),
+            durable: Some(self.method),
+        })
     }
 
     fn sync_file(&mut self) -> Progress {

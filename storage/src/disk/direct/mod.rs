@@ -247,13 +247,13 @@ impl DirectDisk {
         id: OpId,
         file: FileId,
         offset: u64,
-        buffer: Buffer,
+        buffer: Rc<Buffer>,
         is_durable: bool,
     ) {
         assert_aligned(offset, &buffer);
         let durable = is_durable.then_some(self.sync_method);
         let Some(entry) = self.usable_file(file) else {
-            return self.complete(id, Err(Errno::NOENT.into()), Some(buffer));
+            return self.complete(id, Err(Errno::NOENT.into()), Rc::into_inner(buffer));
         };
         assert!(entry.contains_range(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
@@ -531,7 +531,8 @@ impl Disk for DirectDisk {
 
 fn into_buffer(work: Operation) -> Option<Buffer> {
     match work {
-        Operation::Read { buffer, .. } | Operation::Write { buffer, .. } => Some(buffer),
+        Operation::Read { buffer, .. } => Some(buffer),
+        Operation::Write { buffer, .. } => Rc::into_inner(buffer),
         _ => None,
     }
 }

@@ -65,7 +65,7 @@ pub(super) enum Operation {
     /// Fills the buffer.
     Read { fd: Rc<OwnedFd>, offset: u64, buffer: Buffer },
     /// Writes the buffer, and makes it durable if a method is given.
-    Write { fd: Rc<OwnedFd>, offset: u64, buffer: Buffer, durable: Option<SyncMethod> },
+    Write { fd: Rc<OwnedFd>, offset: u64, buffer: Rc<Buffer>, durable: Option<SyncMethod> },
     /// Syncs a file. With `is_data_only`, only the metadata needed to read the data back is synced.
     Sync { fd: Rc<OwnedFd>, is_data_only: bool },
     /// Preallocates space from the start of a file.

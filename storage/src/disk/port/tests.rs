@@ -22,7 +22,7 @@ impl Fixture {
 
     fn write(&self, len: usize, durable: Option<SyncMethod>) -> Operation {
         let fd = Rc::clone(&self.file);
-        Operation::Write { fd, offset: 0, buffer: zeroed(len), durable }
+        Operation::Write { fd, offset: 0, buffer: zeroed(len).into(), durable }
     }
 
     fn read(&self, len: usize) -> Operation {
@@ -54,7 +54,7 @@ fn callers_ring_runs_the_ports_operations() {
     buffer.fill(7);
     let fd = Rc::clone(&fixture.file);
     let durable = Some(SyncMethod::Fdatasync);
-    fixture.start(1, Operation::Write { fd, offset: 4096, buffer, durable });
+    fixture.start(1, Operation::Write { fd, offset: 4096, buffer: buffer.into(), durable });
     let mut uring = IoUring::new(8).unwrap();
     let mut submission_count = 0;
     while let Some(Submission { entry, token }) = fixture.port.next_submission() {

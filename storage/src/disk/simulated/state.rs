@@ -260,7 +260,8 @@ impl DiskState {
         };
         self.record_event(&item.op, item.id, u64::from(result.is_ok()));
         let buffer = match item.op {
-            Op::Write { buffer, .. } | Op::Read { buffer, .. } => Some(buffer),
+            Op::Read { buffer, .. } => Some(buffer),
+            Op::Write { buffer, .. } => std::rc::Rc::into_inner(buffer),
             Op::Create { .. } | Op::Sync { .. } | Op::Delete { .. } => None,
         };
         self.completed.push_back(Completion { id: item.id, result, buffer });

@@ -1,6 +1,7 @@
 //! Writing group commits to disk, one at a time.
 
 use std::io;
+use std::rc::Rc;
 
 use gridkv_cluster::Instant;
 
@@ -28,8 +29,16 @@ pub(super) struct Commit {
 
 /// The write or sync that the WAL is waiting for.
 pub(super) enum InFlight {
-    Commit { commit: Commit, is_durable: bool, started_at: Instant },
-    Sync { started_at: Instant },
+    /// The `bytes` of the commit are shared with the disk, and stay readable during the write.
+    Commit {
+        commit: Commit,
+        bytes: Rc<Buffer>,
+        is_durable: bool,
+        started_at: Instant,
+    },
+    Sync {
+        started_at: Instant,
+    },
 }
 
 impl<D: Disk> Wal<D> {
@@ -51,15 +60,15 @@ impl<D: Disk> Wal<D> {
         commit.bytes.resize(commit.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         // If earlier writes are still unsynced, a later sync covers them together with this one.
         let is_durable = self.durability == Durability::Commit && self.unsynced.is_empty();
-        // The disk takes a copy, because the records must stay readable during the write.
-        let mut copy = self.buffer_pool.pop().unwrap_or_default();
-        copy.clear();
-        copy.extend_from_slice(&commit.bytes);
+        let bytes = Rc::new(std::mem::take(&mut commit.bytes));
         let (file, offset) = (commit.file, commit.offset as u64);
         self.counters.commit_count += 1;
-        self.counters.written_bytes += copy.len() as u64;
-        self.submit(Purpose::Commit, Op::Write { file, offset, buffer: copy, is_durable });
-        self.in_flight = Some(InFlight::Commit { commit, is_durable, started_at: self.now });
+        self.counters.written_bytes += bytes.len() as u64;
+        self.submit(
+            Purpose::Commit,
+            Op::Write { file, offset, buffer: Rc::clone(&bytes), is_durable },
+        );
+        self.in_flight = Some(InFlight::Commit { commit, bytes, is_durable, started_at: self.now });
     }
 
     /// Starts making written commits durable. At least one file must be unsynced.
@@ -72,18 +81,18 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Handles the completion of a commit write or a sync.
-    pub(super) fn complete_commit(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
+    pub(super) fn complete_commit(&mut self, result: &io::Result<()>) {
         let in_flight = self.in_flight.take().expect("a WAL write or sync is in flight");
         if let Err(error) = result {
             return self.on_failed(in_flight, error);
         }
         self.on_writable();
         match in_flight {
-            InFlight::Commit { commit, is_durable, started_at } => {
+            InFlight::Commit { commit, bytes, is_durable, started_at } => {
                 self.batch.is_partly_written = commit.is_continued;
                 if !commit.is_continued {
                     self.written = commit.position;
-                    let end = size_u32(commit.offset + commit.bytes.len());
+                    let end = size_u32(commit.offset + bytes.len());
                     self.written_end = LogLocation::new(commit.segment, end);
                 }
                 if is_durable {
@@ -95,8 +104,7 @@ impl<D: Disk> Wal<D> {
                         self.unsynced.push(commit.file);
                     }
                 }
-                self.recycle(commit.bytes);
-                buffer.into_iter().for_each(|buffer| self.recycle(buffer));
+                Rc::into_inner(bytes).into_iter().for_each(|buffer| self.recycle(buffer));
             }
             InFlight::Sync { started_at } => {
                 self.unsynced.remove(0);
@@ -120,7 +128,8 @@ impl<D: Disk> Wal<D> {
     fn on_failed(&mut self, in_flight: InFlight, error: &io::Error) {
         match in_flight {
             // None of the commit was acknowledged, and a full rewrite leaves no part undefined.
-            InFlight::Commit { mut commit, .. } if is_out_of_space(error) => {
+            InFlight::Commit { mut commit, bytes, .. } if is_out_of_space(error) => {
+                commit.bytes = Rc::unwrap_or_clone(bytes);
                 commit.bytes.resize(CommitHeader::unpadded_len(&commit.bytes), 0);
                 self.queue_bytes += commit.bytes.len();
                 self.queue.push_front(commit);

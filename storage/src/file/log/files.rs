@@ -328,7 +328,7 @@ impl<D: Disk> Wal<D> {
         self.header_floor.pending = self.floor;
         self.oversized.needs_header = false;
         let buffer = self.header(Some(id), bytes).encode();
-        let op = Op::Write { file, offset: 0, buffer, is_durable: true };
+        let op = Op::Write { file, offset: 0, buffer: buffer.into(), is_durable: true };
         self.submit(Purpose::Header(file), op);
     }
 
@@ -444,7 +444,7 @@ impl<D: Disk> Wal<D> {
                 let buffer = SegmentHeader { prior_end: None, ..header }.encode();
                 run_blocking(
                     &mut self.disk,
-                    Op::Write { file, offset: 0, buffer, is_durable: true },
+                    Op::Write { file, offset: 0, buffer: buffer.into(), is_durable: true },
                 )?;
             }
         }
@@ -453,7 +453,10 @@ impl<D: Disk> Wal<D> {
 
     fn write_free_header(&mut self, file: FileId) {
         let buffer = self.header(None, self.file(file).bytes).encode();
-        self.submit(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
+        self.submit(
+            Purpose::Free(file),
+            Op::Write { file, offset: 0, buffer: buffer.into(), is_durable: true },
+        );
     }
 
     pub(super) fn complete_free(&mut self, file: FileId, result: &io::Result<()>) {

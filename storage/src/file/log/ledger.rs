@@ -246,7 +246,7 @@ impl<D: Disk> Wal<D> {
         let LedgerWriter { has_loss, reclaimed, .. } = *writer;
         let ledger = Ledger { entries, has_loss, reclaimed, stamp };
         let buffer = writer.in_flight.insert(ledger).encode(file.bytes);
-        let op = Op::Write { file: file.id, offset: 0, buffer, is_durable: true };
+        let op = Op::Write { file: file.id, offset: 0, buffer: buffer.into(), is_durable: true };
         self.submit(Purpose::Ledger(file), op);
     }
 

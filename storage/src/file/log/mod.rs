@@ -537,7 +537,7 @@ impl<D: Disk> Wal<D> {
     ) -> bool {
         let Some((purpose, _)) = self.operations.remove(&id) else { return false };
         match purpose {
-            Purpose::Commit => self.complete_commit(result, buffer),
+            Purpose::Commit => self.complete_commit(result),
             Purpose::Toc => self.complete_toc(result, buffer),
             Purpose::Create(file) => self.complete_create(file, result),
             Purpose::Header(file) => self.complete_header(file, result),

@@ -127,7 +127,10 @@ impl<D: Disk> Wal<D> {
         let (file, at) = (job.file, *offset);
         *offset += buffer.len() as u64;
         job.is_writing = true;
-        self.submit(Purpose::Toc, Op::Write { file, offset: at, buffer, is_durable: true });
+        self.submit(
+            Purpose::Toc,
+            Op::Write { file, offset: at, buffer: buffer.into(), is_durable: true },
+        );
     }
 
     pub(super) fn complete_toc(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {

@@ -19,16 +19,21 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the bytes of a record that has not been written yet.
     pub(in crate::file) fn staged(&self, location: Location) -> Option<&[u8]> {
-        let commit = self.find_commit(location)?;
-        Some(&commit.bytes[location.offset as usize - commit.offset..])
+        let (commit, bytes) = self.find_commit(location)?;
+        Some(&bytes[location.offset as usize - commit.offset..])
     }
 
-    /// Returns the commit that contains a record, if it has not been written yet.
-    fn find_commit(&self, location: Location) -> Option<&Commit> {
-        let offset = location.offset as usize;
-        self.closed_commits().chain(&self.open_commit).find(|commit| {
+    /// Returns the commit that contains a record, and its bytes, if it has not been written yet.
+    fn find_commit(&self, location: Location) -> Option<(&Commit, &[u8])> {
+        let in_flight = match &self.in_flight {
+            Some(InFlight::Commit { commit, bytes, .. }) => Some((commit, &bytes[..])),
+            _ => None,
+        };
+        let waiting = self.queue.iter().chain(&self.open_commit).map(|it| (it, &it.bytes[..]));
+        in_flight.into_iter().chain(waiting).find(|(commit, bytes)| {
             commit.file == location.file
-                && (commit.offset..commit.offset + commit.bytes.len()).contains(&offset)
+                && (commit.offset..commit.offset + bytes.len())
+                    .contains(&(location.offset as usize))
         })
     }
 
@@ -41,7 +46,7 @@ impl<D: Disk> Wal<D> {
         }
         // A record outside the in-memory commits has been written and is waiting for a sync.
         let written = LogPosition(self.written.0 + u64::from(self.batch.is_partly_written));
-        Some(self.find_commit(location).map_or(written, |commit| commit.position))
+        Some(self.find_commit(location).map_or(written, |(commit, _)| commit.position))
     }
 
     /// Returns the memory used by write buffers, in bytes.

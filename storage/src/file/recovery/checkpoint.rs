@@ -314,7 +314,7 @@ impl<D: Disk> FileStorage<D> {
             body_checksum,
             store_id: self.token_key.id() ^ self.log.ledger.writer_id(),
         };
-        let op = Op::Write { file, offset: 0, buffer: header.encode(), is_durable: true };
+        let op = Op::Write { file, offset: 0, buffer: header.encode().into(), is_durable: true };
         run_blocking(disk, op).map(|_| ())
     }
 }
@@ -355,7 +355,12 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
         self.written_bytes += self.chunk.len() as u64;
         let mut buffer = std::mem::take(&mut self.chunk);
         buffer.resize(buffer.len().next_multiple_of(BLOCK_BYTES), 0);
-        let op = Op::Write { file: FileId::CHECKPOINT, offset, buffer, is_durable: false };
+        let op = Op::Write {
+            file: FileId::CHECKPOINT,
+            offset,
+            buffer: buffer.into(),
+            is_durable: false,
+        };
         self.chunk = run_blocking(self.disk, op)?.unwrap_or_default();
         self.chunk.clear();
         Ok(())

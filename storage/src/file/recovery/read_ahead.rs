@@ -99,7 +99,7 @@ mod tests {
             let mut buffer = zeroed(BLOCK_BYTES);
             buffer.fill(number);
             let offset = range(number.into()).offset;
-            run(Op::Write { file: FILE, offset, buffer, is_durable: false });
+            run(Op::Write { file: FILE, offset, buffer: buffer.into(), is_durable: false });
         }
         let mut read_ahead = ReadAhead::new((0..9).map(range));
         for number in 0..5 {

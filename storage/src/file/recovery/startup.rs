@@ -80,7 +80,8 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn write_zeros(&mut self, file: FileId, offset: usize, len: usize) -> io::Result<()> {
-        let op = Op::Write { file, offset: offset as u64, buffer: zeroed(len), is_durable: true };
+        let op =
+            Op::Write { file, offset: offset as u64, buffer: zeroed(len).into(), is_durable: true };
         run_blocking(&mut self.log.disk, op).map(|_| ())
     }
 }
