@@ -172,7 +172,7 @@ fn subscribe_during_script(node: &Node, count: usize) -> Client {
     subscriber.cmd("SUBSCRIBE __keyspace@0__:k");
     client.cmd("SUBSCRIBE stop");
     assert_eq!(writer.reply(), Value::Null);
-    assert_eq!(writer.cmd("GETDEL k"), bulk(&count.to_string()));
+    assert_eq!(writer.cmd("GETDEL k"), bulk(count.to_string()));
     subscriber
 }
 

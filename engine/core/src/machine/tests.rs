@@ -581,6 +581,36 @@ fn copy_may_be_larger_than_a_segment() {
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
 }
 
+/// A transaction holds the edits of at most 64 lent pages, and none if they do not fit into one commit.
+#[test]
+fn transaction_copies_lent_pages_without_room() {
+    for (page_count, other_bytes) in [(66, 1), (5, 520_000)] {
+        let (mut pair, disk) = (Pair::new(None), SimulatedDisk::new(1, Faults::NONE));
+        pair.cores[0] = core_with(0, Some(&disk), ShardOptions::new(token_key(), 1 << 20), 1 << 20);
+        let elements = format!(" {}", "x".repeat(100)).repeat(20 * page_count);
+        let at_pages = |request: &'static str, value: &'static str| {
+            (0..page_count).map(move |page| format!("{request} b {} {value}", 20 * page + 10))
+        };
+        let mut setup = vec![format!("RPUSH b{elements}")];
+        setup.extend(at_pages("LSET", "old"));
+        pair.send_all(&setup.iter().map(String::as_str).collect::<Vec<_>>());
+        pair.run_until_replied();
+        let mut run = |requests: Vec<String>| {
+            let mut transaction = Transaction::multi();
+            for (command, args) in requests.iter().map(|it| parse(it.trim_end())) {
+                transaction.push(command, command, &args);
+            }
+            let done = pair.cores[0].try_run_for_reply(&transaction);
+            let done = done.unwrap_or_else(|| panic!("{page_count} pages are not changed inline"));
+            String::from_utf8(done.result).unwrap()
+        };
+        run(at_pages("LSET", "new")
+            .chain([format!("SET {{b}}k {}", "v".repeat(other_bytes))])
+            .collect());
+        assert_eq!(run(at_pages("LINDEX", "").collect()).matches("new").count(), page_count);
+    }
+}
+
 #[test]
 fn failed_script_undoes_edits_of_lent_pages() {
     let (mut pair, disk) = (Pair::new(None), SimulatedDisk::new(1, Faults::NONE));
