@@ -37,12 +37,9 @@ pub(super) const SPLIT_BUCKET_COUNT: usize = if cfg!(miri) { 3 } else { 127 };
 /// A segment is clustered if, right after a rehash, the mean probe distance of its items exceeds
 /// this many buckets. With uniformly distributed positions, the mean is a third of a bucket.
 const CLUSTERED_DISTANCE: usize = 1;
-/// That does not apply to a segment with fewer buckets: probing a few consecutive cache
+/// A segment with fewer buckets is never considered clustered: probing a few consecutive cache
 /// lines is cheaper than maintaining many small segments.
 const CLUSTERED_BUCKETS_MIN: usize = 16;
-/// A segment of any size is also clustered once this many more items overflow out of a bucket than into
-/// it. That bucket is then the home of 25 items, as about one in a million is by chance.
-const CLUSTERED_OVERFLOW: u8 = 16;
 /// Interval between two sweeps of a segment's access stamps, in seconds.
 const STAMP_SWEEP_SECONDS: u32 = 1_024;
 /// Maximum age of an access stamp, in seconds. The higher values are headroom for stamps that keep
@@ -315,12 +312,11 @@ impl Segment {
         self.expiring_count += u32::from(item.has_expiry());
         self.expiry_next = self.expiry_next.min(stored.expires_at().unwrap_or(WallTime::MAX));
         self.timestamp_max = self.timestamp_max.max(stored.version().timestamp);
-        let home = self.home(position);
-        let (mut index, mut distance) = (home, 0);
+        let mut index = self.home(position);
+        let mut distance = 0;
         loop {
             if let Some(slot) = self.buckets[index].vacant() {
                 self.buckets[index].put(slot, tag, item);
-                self.is_clustered |= distance > 1 && self.is_crowded(home);
                 return distance;
             }
             self.buckets[index].increment_overflow();
@@ -336,17 +332,10 @@ impl Segment {
         self.is_clustered
     }
 
-    /// Returns true if a bucket is the home of far more items than it holds.
-    fn is_crowded(&self, home: usize) -> bool {
-        let previous = &self.buckets[home.checked_sub(1).unwrap_or(self.buckets.len() - 1)];
-        let count = self.buckets[home].overflow_count();
-        count.saturating_sub(previous.overflow_count()) >= CLUSTERED_OVERFLOW
-    }
-
     /// Decides after a rehash whether the segment is clustered.
     const fn update_clustering(&mut self, distance_sum: usize) {
         let is_large = self.buckets.len() >= CLUSTERED_BUCKETS_MIN;
-        self.is_clustered |=
+        self.is_clustered =
             is_large && distance_sum > self.item_count as usize * CLUSTERED_DISTANCE;
     }
 
