@@ -89,6 +89,13 @@ impl Id {
         hidden::is_hidden(key) && key.get(11) == Some(&b'p')
     }
 
+    /// Returns what orders the keys of pages by collection and number, or `None` for another key.
+    #[inline]
+    pub(crate) fn page_order(key: &[u8]) -> Option<([u8; 12], u32)> {
+        let (rest, number) = key.split_last_chunk().filter(|_| Self::is_page_key(key))?;
+        Some((*rest.last_chunk()?, u32::from_le_bytes(*number)))
+    }
+
     #[inline]
     pub(crate) fn slot_of(key: &PageKey) -> Slot {
         Token(Self::take(&mut &key[12..]).unwrap_or_default().token).slot()

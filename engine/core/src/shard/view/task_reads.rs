@@ -20,7 +20,7 @@ use super::View;
 use crate::account::working_memory::{self, Grant, OnShortage};
 use crate::coroutine;
 use crate::error::{Error, Halt, Result, Wait};
-use crate::root::PageKey;
+use crate::root::{Id, PageKey};
 use crate::shard::{Key, Store};
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
@@ -413,11 +413,33 @@ impl TaskReads {
     }
 }
 
-/// Sorts reads by token, and therefore by core, and keeps the broadest read of each key.
+/// Sorts reads by slot, and therefore by core, and keeps the broadest read of each key. Pages follow in
+/// the order of their numbers, which is that on disk if they were written together.
 pub(crate) fn sort_reads(reads: &mut Vec<Read>) {
+    let place = |read: &Read| match Id::page_order(&read.key) {
+        Some(order) => (read.token.slot().last(), Some(order)),
+        None => (read.token, None),
+    };
     reads.sort_unstable_by(|a, b| {
         coroutine::checkpoint();
-        (a.token, &a.key, a.usage).cmp(&(b.token, &b.key, b.usage))
+        (place(a), &a.key, a.usage).cmp(&(place(b), &b.key, b.usage))
     });
     reads.dedup_by(|later, first| later.token == first.token && later.key == first.key);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A long read is divided into rounds, each of which should be contiguous on disk.
+    #[test]
+    fn pages_are_read_in_the_order_of_their_numbers() {
+        let keys: Vec<_> = (0..600).map(|it| Id { token: 0, serial: 0 }.page_key(it)).collect();
+        let read = |(key, token): (&PageKey, u64)| {
+            Read::new(Key { bytes: key, token: Token(token) }, Usage::Value)
+        };
+        let mut reads = keys.iter().rev().zip(0..).map(read).collect();
+        sort_reads(&mut reads);
+        assert!(reads.iter().map(|it| &it.key[..]).eq(keys.iter().map(|it| &it[..])));
+    }
 }
