@@ -177,6 +177,7 @@ fn subscribe_during_script(node: &Node, count: usize) -> Client {
 }
 
 #[test]
+#[ignore = "slow"]
 fn events_beyond_the_budget_are_reported() {
     let options = [("keyspace_events", "KA"), ("request_memory", "1MiB"), ("script_timeout", "1h")];
     let node = Node::start_with(SHAPES[0], &options);

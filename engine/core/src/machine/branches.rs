@@ -475,7 +475,11 @@ impl Core {
             if let Some(Query { token, frozen_through: Some(last), .. }) = query {
                 self.locks.freeze(*token, *last);
             }
-            if branch.access == Access::Any && !std::mem::replace(&mut branch.hides_all, true) {
+            if branch.access == Access::Any
+                && execution.has_run()
+                && !std::mem::replace(&mut branch.hides_all, true)
+            {
+                execution.assert_has_all_cores();
                 self.locks.freeze_all();
                 self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::lock_all));
             }

@@ -310,6 +310,12 @@ impl Execution {
         assert!(later.all(|it| it.branch.is_none()), "locks are awaited in the order of cores");
     }
 
+    /// Panics unless it may stop other requests. They can hold memory for which the transactions of a
+    /// further core wait.
+    pub(crate) fn assert_has_all_cores(&self) {
+        assert!(self.participants.iter().all(|it| it.branch.is_some()), "it waits for no core");
+    }
+
     /// Returns true if it has all the locks that it may wait for.
     pub(crate) const fn has_run(&self) -> bool {
         self.task_core.is_some()
@@ -471,21 +477,21 @@ impl Execution {
         slot: &mut Option<TransactionTask>,
         shards: &mut Shards,
     ) -> Result<Next, Failure> {
+        let token = shards.first_token().expect("a transaction runs on a core with a shard");
+        if self.task_core.replace(shards.core_of(token)).is_none() && self.is_exclusive {
+            self.grant.exempt();
+            if self.stops_time || self.access == Access::Any {
+                // Only now may it stop the requests of its cores, which takes another visit to each.
+                self.participants.iter_mut().for_each(|it| it.is_served = false);
+                return Ok(Next::Visits);
+            }
+        }
         if self.access == Access::Any {
             let writes = std::mem::take(&mut self.flush_writes);
             if shards.have_logs() {
                 self.distribute(writes, shards);
             }
             return Ok(Next::Commit);
-        }
-        let token = shards.first_token().expect("a transaction runs on a core with a shard");
-        if self.task_core.replace(shards.core_of(token)).is_none() && self.is_exclusive {
-            self.grant.exempt();
-            if self.stops_time {
-                // Only now may it stop the writes of its cores, which takes another visit to each.
-                self.participants.iter_mut().for_each(|it| it.is_served = false);
-                return Ok(Next::Visits);
-            }
         }
         let task = match slot {
             Some(task) => task,
