@@ -154,7 +154,10 @@ impl Store {
     /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
     pub(crate) fn hold_for_key(&mut self, key: Key<'_>) {
         if self.shard.durability == Durability::Commit && self.shard.durable < self.shard.appended {
-            let position = self.shard.replica.store().pending_position(key.token, key.bytes);
+            let mut position = self.shard.replica.store().pending_position(key.token, key.bytes);
+            // A final write can share its commit with a transaction that may still be rolled back. Other
+            // threads see the previous record until the whole commit is final.
+            self.shard.with_gate(|gate| position = position.max(gate.deferred_until(key.token)));
             self.hold_until(position.unwrap_or_default().max(self.shard.flush.position));
         }
     }

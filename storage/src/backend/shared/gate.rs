@@ -211,6 +211,13 @@ impl ReadGate {
         self.enqueue(index, Writes { position, pending: bits, hidden: 0 });
     }
 
+    /// Returns the position until which readers may be sent to a previous record of the key.
+    pub fn deferred_until(&self, token: Token) -> Option<LogPosition> {
+        let (index, bits) = locate(token);
+        let holds = self.holds[index].borrow();
+        holds.writes.iter().rfind(|it| it.pending & bits == bits).map(|it| it.position)
+    }
+
     /// Hides all keys until none of the pending writes is left.
     pub(crate) fn hide_pending(&self) {
         if self.pending_until.get() > self.durable() {
