@@ -208,7 +208,9 @@ fn standalone_node_upholds_its_guarantees() {
         return;
     }
     let new = new_seeds().into_iter().flat_map(|(first, _)| (first..).take(50));
-    let (report, count) = run_all(standalone::run, (0..STANDALONE_COUNT).chain(new));
+    // Mutants 403 and 404 survive if these no longer produce their rare schedules.
+    let seeds = (0..STANDALONE_COUNT).chain([0x151, 0x430]).chain(new);
+    let (report, count) = run_all(standalone::run, seeds);
     standalone::assert_coverage(&report, count);
     for seed in 0..5 {
         assert_eq!(standalone::run(seed).unwrap(), standalone::run(seed).unwrap(), "seed {seed}");

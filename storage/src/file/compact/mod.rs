@@ -239,8 +239,7 @@ impl<D: Disk> FileStorage<D> {
                 break;
             }
         }
-        // The snapshot that has pinned the files may itself be waiting for space.
-        let can_free = self.can_free() && self.pin_count == 0;
+        let can_free = self.can_free_now();
         let expects_space = self.compaction.job.is_some() || can_free || self.log.is_freeing();
         self.log.set_expects_space(expects_space);
         self.log.expected_bytes = self.expected_bytes();
@@ -249,6 +248,12 @@ impl<D: Disk> FileStorage<D> {
 
     pub(in crate::file) fn can_free(&self) -> bool {
         self.compaction.emptied.iter().any(|(file, _)| self.log.may_free(*file))
+    }
+
+    /// Like [`Self::can_free`], unless a snapshot has pinned the files. It may itself be waiting for space,
+    /// or for the reservation of a write that waits for space here.
+    pub(in crate::file) fn can_free_now(&self) -> bool {
+        self.can_free() && self.pin_count == 0
     }
 
     /// Returns the end of the current pause, or `None` if space is short.

@@ -23,10 +23,10 @@ fn copy_bytes(file: &FileMeta, retained: u64) -> u64 {
 impl<D: Disk> FileStorage<D> {
     /// Returns true if compaction can free space for the appends that were denied.
     pub(in crate::file) fn can_reclaim(&self) -> bool {
-        self.compaction.job.is_some()
-            || self.can_free()
-            || self.log.is_freeing()
-            || self.pick_for_space().is_some()
+        // The next job starts only after the files of the last one have been freed.
+        let has_next_step =
+            || if self.can_free() { self.can_free_now() } else { self.pick_for_space().is_some() };
+        self.compaction.job.is_some() || self.log.is_freeing() || has_next_step()
     }
 
     /// Chooses the file that frees the most space, if the disk is full.
