@@ -30,6 +30,8 @@
 //!   store equals, or has been merged with, those of a quorum that had voted in its term.
 //! - **C7.** While candidates depose each other without a commit, each is left alone for twice as long
 //!   as the previous one, unless it is unreachable.
+//! - **C8.** After a restart, a failure or a return of a member, each slot that has had a leader is taken
+//!   over by its preferred replica in the background, with a bounded number of elections.
 //!
 //! # Plain writes and reads
 //!

@@ -19,6 +19,8 @@ pub struct View {
     pub local: Option<NodeId>,
     /// The reachable members, including this node.
     pub reachable: BTreeSet<NodeId>,
+    /// The members that gossip has declared failed. Others may be unreachable from this node only.
+    pub failed: BTreeSet<NodeId>,
     /// Reachable members that have not replied recently. They receive requests like all others but
     /// are never preferred.
     pub suspected: BTreeSet<NodeId>,
@@ -35,6 +37,7 @@ impl View {
         assert_eq!(topology.epoch(), placement.epoch());
         Self {
             reachable: topology.members.iter().map(Member::node).collect(),
+            failed: BTreeSet::new(),
             suspected: BTreeSet::new(),
             topology,
             placement,

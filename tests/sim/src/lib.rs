@@ -186,6 +186,8 @@ const REQUIRED_PROBES: &[&str] = &[
     "read under a lease",
     "shared read under a lease",
     "a lease is renewed",
+    "a slot is taken over in the background",
+    "a slot is offered to its preferred replica",
     "an election waits for a lease",
     "a batch is adopted",
     "a batch is abandoned",

@@ -1,8 +1,10 @@
 //! Returning members fetch the writes that they missed, even if no other node remembers which ones
-//! those are.
+//! those are, and lead their slots again.
 
-use gridkv_tests::client::{bulk, numbered_keys};
-use gridkv_tests::cluster::{Cluster, Spec};
+use std::collections::BTreeSet;
+
+use gridkv_tests::client::{bulk, integer, numbered_keys};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::wait_for;
 
 /// The coordinator loses its record of lagging peers when its process dies.
@@ -30,4 +32,34 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     for number in 0..KEY_COUNT {
         assert_eq!(client.cmd(&format!("GET key:{number}")), bulk("new"), "its own copy");
     }
+}
+
+/// No request is sent while the leaders change, and the slots of plain writes stay without one.
+#[test]
+#[ignore = "slow"]
+fn leadership_follows_a_failure_and_a_return() {
+    const KEY_COUNT: usize = 300;
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with_long_timeout());
+    let mut client = cluster.members[0].connect();
+    let for_counters = |command| (0..KEY_COUNT).map(move |it| format!("{command} counter:{it}"));
+    client.pipeline(for_counters("INCR"));
+    client.set_each(&numbered_keys(KEY_COUNT), "plain");
+    let slots = client.pipeline(for_counters("CLUSTER KEYSLOT"));
+    let slot_count = slots.iter().map(integer::<u16>).collect::<BTreeSet<_>>().len() as u64;
+    let led_count = |member: &mut Member| member.metric("gridkv_cluster_led_slots");
+
+    cluster.kill_and_detect(&[0]);
+    wait_for("the others lead all slots", || {
+        cluster.members[1..].iter_mut().map(led_count).sum::<u64>() == slot_count
+    });
+    cluster.members[0].start();
+    wait_for("the member leads its share again", || {
+        let counts: Vec<_> = cluster.members.iter_mut().map(led_count).collect();
+        counts.iter().sum::<u64>() == slot_count && counts[0] > slot_count / 6
+    });
+    for member in &mut cluster.members {
+        wait_for("the member is idle", || member.metric("gridkv_cluster_pending_takeovers") == 0);
+    }
+    let counts = cluster.members[1].connect().pipeline(for_counters("INCR"));
+    assert!(counts.iter().all(|it| integer::<u64>(it) == 2), "{counts:?}");
 }

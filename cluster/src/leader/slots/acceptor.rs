@@ -223,6 +223,9 @@ impl<H: Host> SlotDriver<'_, H> {
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
             self.replace_head(&state, changes, records)?;
+            if ballot.is_opening() {
+                self.predict_sharing(ballot.term.leader);
+            }
         }
         self.sync_head()?;
         let digest =
@@ -401,6 +404,7 @@ impl<H: Host> SlotDriver<'_, H> {
             return Err(MALFORMED);
         }
         self.raise_promise(remote.promised);
+        self.plan_takeover();
         let (local, local_term) = (self.state.head.state(), self.state.head.promised);
         if (remote.accepted, !remote.is_open) > (local.accepted, !local.is_open) {
             let state = HeadState { promised: local.promised, ..remote };

@@ -113,14 +113,16 @@ impl<H: Host> SlotDriver<'_, H> {
         self.replicas.current().iter().any(|node| self.is_alternative(&self.work.groups[0], *node))
     }
 
+    /// Checks that the clock of this node may issue versions.
+    #[inline]
+    pub(super) fn check_clock(&mut self) -> Result<(), OpError> {
+        let check = || self.node.coordinator.clock_error(self.now).map_or(Ok(()), Err);
+        *self.slots.clock_check.get_or_insert_with(check)
+    }
+
     /// Returns true if this node can lead. Otherwise declines all groups.
     pub(super) fn check_eligible(&mut self) -> bool {
-        let coordinator = &self.node.coordinator;
-        let clock = *self
-            .slots
-            .clock_check
-            .get_or_insert_with(|| coordinator.clock_error(self.now).map_or(Ok(()), Err));
-        let current = self.replicas.current();
+        let (clock, current) = (self.check_clock(), self.replicas.current());
         let error = match self.check_voter().map_err(OpError::Refused).and(clock) {
             Err(error) => error,
             Ok(()) if !current.contains(&self.local) => OpError::Refused(Reason::NotReplica),
@@ -178,22 +180,28 @@ impl<H: Host> SlotDriver<'_, H> {
         {
             return Err(RecordError::Refused(Reason::Epoch));
         } else if self.check_eligible() {
-            let counter = if promised.epoch == epoch { promised.counter + 1 } else { 1 };
-            let term = Term { epoch, counter, leader: self.local };
-            self.raise_promise(term);
-            let first_round = self.new_round(Phase::Prepare(Vec::new()));
-            let current = Current::Fetched(Default::default());
-            self.state.leader =
-                Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
-            self.send_round(false);
-            self.on_head_transfer(self.state.head.buffer().len(), self.state.head.batch().parts);
+            self.campaign();
         }
         Ok(true)
     }
 
+    /// Starts the election for the term that follows this replica's promise.
+    pub(super) fn campaign(&mut self) {
+        let (promised, epoch) = (self.state.head.promised, self.replicas.epoch());
+        let counter = if promised.epoch == epoch { promised.counter + 1 } else { 1 };
+        let term = Term { epoch, counter, leader: self.local };
+        self.raise_promise(term);
+        let first_round = self.new_round(Phase::Prepare(Vec::new()));
+        let current = Current::Fetched(Default::default());
+        self.state.leader =
+            Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
+        self.send_round(false);
+        self.on_head_transfer(self.state.head.buffer().len(), self.state.head.batch().parts);
+    }
+
     /// Returns true if this replica has the records that it missed while `leader` led without it.
     /// Otherwise has them fetched.
-    fn has_caught_up(&mut self, leader: NodeId) -> bool {
+    pub(super) fn has_caught_up(&mut self, leader: NodeId) -> bool {
         let since = self
             .state
             .lagged_at

@@ -34,6 +34,8 @@ pub enum Event<'a> {
     Tick,
     /// Its head may need to be settled, written or trimmed.
     Maintenance,
+    /// It may need an election in the background.
+    Takeover,
     /// This lease should be renewed.
     Renewal(Lease),
     /// A message with this ID has arrived.
@@ -199,6 +201,8 @@ impl<R: Request> Slots<R> {
             Some(Event::Runnable)
         } else if self.watched.take_due(now, slots) {
             Some(Event::Maintenance)
+        } else if self.take_due_takeovers(now, slots) {
+            Some(Event::Takeover)
         } else {
             let renewal = *self.renewals.front().filter(|it| may_renew && it.due_at <= now)?;
             self.renewals.pop_front();
@@ -372,6 +376,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 // The next visit tries again.
                 Err(_) => self.host.discard_waits(),
             },
+            Event::Takeover => self.take_over(),
             Event::Renewal(lease) => self.renew(lease),
             Event::Message(sender, id, message) => self.receive(sender, id, message),
             Event::Lost(node) => {

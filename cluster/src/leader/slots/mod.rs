@@ -8,6 +8,7 @@
 //!
 //! - `origin`: queues this core's requests, finds the leader and learns their outcome
 //! - `election`: starts and ends a term
+//! - `takeover`: holds elections in the background after a restart or a failover
 //! - `execute`, `propose`: run the waiting commands, and turn their effects into a round
 //! - `rounds`: collects votes and completes rounds
 //! - `progress`: keeps the origins from timing out while the leader works
@@ -41,6 +42,7 @@ mod rounds;
 mod shared_head;
 mod sharing;
 mod state;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod transfer;

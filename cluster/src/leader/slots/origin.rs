@@ -366,7 +366,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     fn remember_leader(&mut self, node: NodeId) {
         self.state.hint.confirm(self.now.at, node);
-        self.state.sharing.is_avoided = self.replicas.current().first() != Some(&node);
+        self.predict_sharing(node);
         self.slots.has_avoided_changed |= self.slots.avoided.remove(&node).is_some();
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::outbox::Address;
 use super::state::{InFlight, PendingGroup, Phase};
+use super::takeover::OFFER_ID;
 use super::transfer::abridge;
 use super::{Attempt, Current, Host, SlotDriver};
 use crate::leader::{
@@ -187,6 +188,10 @@ impl<H: Host> SlotDriver<'_, H> {
             Message::Preempted(_) if self.is_shared => {}
             Message::Preempted(term) if term.epoch == self.replicas.epoch() => {
                 self.raise_promise(term);
+                if id == OFFER_ID {
+                    self.plan_takeover();
+                    return Ok(());
+                }
             }
             Message::Accepted | Message::Opened(_) => self.count_voter(from, id),
             Message::Excluded(slots) => self.on_excluded(slots),
@@ -302,7 +307,7 @@ impl<H: Host> SlotDriver<'_, H> {
             Phase::PrepareFirst(_) if has_quorum && round.votes.has_voted(self.local) => {
                 self.start_first_terms();
             }
-            Phase::Accept(_) if has_quorum => self.commit()?,
+            Phase::Accept(_) if has_quorum && !self.awaits_own_digest(round) => self.commit()?,
             &Phase::Confirm { lease_ms, has_value } if has_quorum => {
                 if self.work.keys.is_empty() || (round.votes.is_unanimous() && !has_value) {
                     self.on_lease(round.started, Duration::from_millis(lease_ms.into()));
@@ -328,6 +333,15 @@ impl<H: Host> SlotDriver<'_, H> {
             },
         }
         Ok(true)
+    }
+
+    /// Returns true if no request waits for an opening batch, and the candidate's own vote could spare it
+    /// the fetching of keys (C6).
+    #[inline]
+    fn awaits_own_digest(&self, round: &InFlight) -> bool {
+        self.work.groups.is_empty()
+            && self.state.head.accepted().is_opening()
+            && !round.votes.has_voted(self.local)
     }
 
     /// Discards a round that has written nothing, so that its groups run again.

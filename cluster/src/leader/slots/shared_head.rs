@@ -154,6 +154,7 @@ impl<R: Request> Slots<R> {
     pub fn on_view(&mut self, now: Now, view: &View) {
         // The active slots react at once.
         self.active.due_at = self.active.due_at.map(|_| now.at);
+        self.plan_takeovers(now.at, view);
         if self.sharing.cohorts.update(view) {
             for cohort in Slot::all().map(Instance::shared) {
                 if self.get(cohort).is_some() {

@@ -169,6 +169,11 @@ impl<H: Host> SlotDriver<'_, H> {
         self.replicas.current().first().copied().filter(|_| exists)
     }
 
+    /// Records whether the next request of this slot may join a shared group, given its `leader`.
+    pub(super) fn predict_sharing(&mut self, leader: NodeId) {
+        self.state.sharing.is_avoided = self.replicas.current().first() != Some(&leader);
+    }
+
     pub(super) fn send_shared_group(&mut self) {
         match self.shared_leader().filter(|it| self.view.is_responsive(*it)) {
             Some(node) if self.view.local.is_some() => self.send_group(node),

@@ -561,10 +561,10 @@ impl Replication {
         let Some(state) = &self.state else { return };
         let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
         let mut view = View::new(topology, placement, state.local);
-        view.reachable.retain(|node| {
-            let is_reachable = state.alive.contains(node) && !self.failing.contains(node);
-            state.local == Some(*node) || is_reachable
-        });
+        let is_other = |node: &NodeId| state.local != Some(*node);
+        let is_failed = |node: &NodeId| is_other(node) && !state.alive.contains(node);
+        view.failed = view.reachable.extract_if(.., is_failed).collect();
+        view.reachable.retain(|node| !is_other(node) || !self.failing.contains(node));
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
         // `Frozen` and `Verifying` do not count here. They are brief, and requests wait them out.

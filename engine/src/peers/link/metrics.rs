@@ -80,6 +80,7 @@ pub(crate) struct ClusterMetrics {
     pub(crate) replication: Stats,
     pub(crate) op_count: u64,
     pub(crate) led_slot_count: u64,
+    pub(crate) takeover_count: u64,
     /// Writes that can no longer be resent to the peers that missed them.
     pub(crate) dropped_hint_count: u64,
     pub(crate) bytes_in: u64,
@@ -102,6 +103,7 @@ impl ClusterMetrics {
         self.replication.add(&other.replication);
         self.op_count += other.op_count;
         self.led_slot_count += other.led_slot_count;
+        self.takeover_count += other.takeover_count;
         self.dropped_hint_count += other.dropped_hint_count;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;

@@ -409,6 +409,7 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
         return status;
     };
     status.metrics.led_slot_count = replication.led_slot_count() as u64;
+    status.metrics.takeover_count = replication.takeover_count() as u64;
     let coordinator = replication.coordinator();
     let next = coordinator.next_sequence();
     status.lags = coordinator
@@ -525,6 +526,11 @@ impl Status {
             gauge("operations_in_flight", "Replicated operations in flight.", metrics.op_count),
             gauge("requests_waiting", "Requests without a majority.", metrics.waiting_count),
             gauge("led_slots", "Slots that this node leads.", metrics.led_slot_count),
+            gauge(
+                "pending_takeovers",
+                "Slots awaiting a change of leader.",
+                metrics.takeover_count,
+            ),
             gauge("lag_writes", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             gauge(
                 "anti_entropy_pending_members",

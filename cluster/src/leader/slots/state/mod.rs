@@ -21,6 +21,7 @@ use self::table::Table;
 use super::outbox::{Address, Outbox, Sender};
 use super::parts::{LooseParts, PartsFetch};
 use super::sharing::{CoreSharing, Sharing};
+use super::takeover::Takeovers;
 use super::transfer::{Download, Pull, Upload};
 use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
@@ -91,6 +92,7 @@ pub struct Slots<R: Request> {
     pub(super) sent_piece_bytes: usize,
     pub(super) scratch: Option<Box<Scratch>>,
     pub(super) sharing: CoreSharing,
+    pub(super) takeovers: Takeovers,
 }
 
 /// The time at which to renew a lease.
@@ -167,6 +169,8 @@ pub(super) struct SlotState<R: Request> {
     /// The promised leader keeps the slot until then, even if it is not the preferred one.
     pub(super) tenure_ends_at: Instant,
     pub(super) contest: Contest,
+    /// The number of attempts to take the slot over in the background.
+    pub(super) takeover_attempts: u8,
     pub(super) grant: LeaseGrant,
     pub(super) leader: Option<Box<Leader>>,
     /// The last ballot that this process proposed and never declared committed.
@@ -191,6 +195,7 @@ impl<R: Request> Default for SlotState<R> {
             is_dirty: false,
             tenure_ends_at: Instant::ZERO,
             contest: Contest::default(),
+            takeover_attempts: 0,
             grant: LeaseGrant::default(),
             leader: None,
             abandoned: Ballot::default(),
@@ -574,6 +579,7 @@ impl<R: Request> Slots<R> {
             backlog_bytes: 0,
             sent_piece_bytes: 0,
             scratch: None,
+            takeovers: Takeovers::default(),
         }
     }
 
@@ -652,6 +658,7 @@ impl<R: Request> Slots<R> {
             deferred,
             self.active.due_at,
             self.watched.due_at,
+            self.takeovers.due_at(),
             self.renewals.front().map(|it| it.due_at),
         ];
         deadlines.into_iter().flatten().chain(self.avoided.values().copied()).min()

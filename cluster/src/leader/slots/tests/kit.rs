@@ -246,6 +246,11 @@ impl Trio {
         self.in_flight.remove(at)
     }
 
+    /// Delivers a message that was lost.
+    pub(super) fn resend(&mut self, sent: &Sent) {
+        self.receive(sent.from, sent.to, (sent.instance, sent.id), &sent.message());
+    }
+
     /// Responds to a message on behalf of its receiver.
     pub(super) fn respond(&mut self, sent: &Sent, response: &Message<'_>) {
         self.receive(sent.to, sent.from, (sent.instance, sent.id), response);
@@ -271,9 +276,13 @@ impl Trio {
     /// Makes a member suspect another.
     pub(super) fn suspect(&mut self, at: usize, other: usize) {
         let node = self.members[other].id;
+        self.change_view(at, |view| _ = view.suspected.insert(node));
+    }
+
+    pub(super) fn change_view(&mut self, at: usize, change: impl FnOnce(&mut View)) {
         let Member { slots, coordinator, .. } = &mut self.members[at];
         let mut view = View::clone(coordinator.view().unwrap());
-        view.suspected.insert(node);
+        change(&mut view);
         while coordinator.poll_output().is_some() {}
         slots.on_view(self.now, &view);
         coordinator.on_view(self.now, view);

@@ -7,6 +7,7 @@ mod queues;
 mod receipts;
 mod replica;
 mod shared;
+mod takeover;
 
 use std::time::Duration;
 

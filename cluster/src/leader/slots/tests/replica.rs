@@ -182,6 +182,8 @@ pub(super) struct Replica {
     /// The number of parts of a batch for which there is space, unless all fit.
     pub(super) part_count_max: Option<i64>,
     pub(super) is_full: bool,
+    /// True if anti-entropy has fetched all that the others have.
+    pub(super) has_merged: bool,
     /// The records in the sync log.
     pub(super) logged_count: usize,
     /// While it is set, nothing becomes durable.
@@ -484,7 +486,7 @@ impl Host for Replica {
     fn on_fetched<'k>(&mut self, _: impl Iterator<Item = &'k [u8]>) {}
 
     fn ensure_merged(&mut self, _: NodeId, _: Instant) -> bool {
-        false
+        self.has_merged
     }
 
     fn is_recovered(&self) -> bool {

@@ -72,6 +72,12 @@ impl Replication {
         Slot::all().filter(|slot| self.leads(slot.first())).count()
     }
 
+    /// Returns the number of slots whose leadership this core has yet to take over or to offer in the
+    /// background. Takes time linear in the number of slots.
+    pub fn takeover_count(&self) -> usize {
+        self.slots.takeover_count()
+    }
+
     /// Returns the counter and the leader of the latest term that this core has promised for a slot,
     /// unless its replicas have changed since.
     pub fn term(&self, slot: Slot) -> Option<(u32, u16)> {
