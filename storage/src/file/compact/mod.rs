@@ -336,7 +336,7 @@ impl<D: Disk> FileStorage<D> {
         if is_early || self.awaits_borrowed_space() {
             return None;
         }
-        if !self.log.is_short() {
+        if !self.log.is_short() && !self.log.refuses_oversized() {
             self.compaction.abandoned.clear();
         }
         if self.compaction.copies_since.is_none_or(|it| it.0 != self.log.client_bytes) {

@@ -78,10 +78,10 @@ impl<D: Disk> FileStorage<D> {
     /// Returns false if the disk is too full for `retained` bytes of a file's records.
     pub(super) fn can_copy(&self, number: FileId, retained: u64) -> bool {
         let file = self.log.file(number);
-        !self.log.is_short()
-            || (retained == 0 && file.state != FileState::Active)
-            || (copy_bytes(file, retained).max(1) <= self.log.compaction_space(file)
-                && !self.compaction.abandoned.contains(&number))
+        let has_space = !self.log.is_short()
+            || copy_bytes(file, retained).max(1) <= self.log.compaction_space(file);
+        (retained == 0 && file.state != FileState::Active)
+            || (has_space && !self.compaction.abandoned.contains(&number))
     }
 
     /// Returns false if the copies would use up the reserve, because a snapshot keeps the file.

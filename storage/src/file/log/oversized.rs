@@ -75,11 +75,17 @@ impl<D: Disk> Wal<D> {
 
     /// Like [`Wal::request_oversized`], for a file that need not become a segment yet.
     pub(super) fn request_file(&mut self, bytes: usize) -> AppendError {
-        if self.cannot_create_file() || self.now < self.oversized.refused_until {
+        if self.cannot_create_file() || self.refuses_oversized() {
             return AppendError::Full;
         }
         self.oversized.requested_bytes = self.oversized.requested_bytes.max(Some(bytes));
         AppendError::Oversized
+    }
+
+    /// Returns true for some time after the disk had no space for an oversized segment. It may have enough for
+    /// regular ones.
+    pub(in crate::file) fn refuses_oversized(&self) -> bool {
+        self.now < self.oversized.refused_until
     }
 
     /// Returns true while those who have requested an oversized segment must wait.
