@@ -253,6 +253,8 @@ fn write_wal(out: &mut String, log: &LogStats) {
 fn write_loop_timings(out: &mut String, all: &CoreMetrics) {
     let busy = seconds(all.counters.busy_nanos);
     metric(out, "busy_seconds_total", "counter", "Time that the cores spent working.", busy);
+    let help = "Time that the cores were ready to run while other threads had their CPUs.";
+    metric(out, "cpu_wait_seconds_total", "counter", help, all.counters.cpu_wait.as_secs_f64());
     let name = "wait_seconds_total";
     write_header(out, name, "counter", "Total time that requests spent waiting, by reason.");
     for (reason, waited) in all.counters.waits.iter() {

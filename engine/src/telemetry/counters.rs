@@ -35,6 +35,8 @@ pub(crate) struct Counters {
     pub(crate) sleeps: u64,
     /// Time spent in event loop iterations that had work, in nanoseconds.
     pub(crate) busy_nanos: u64,
+    /// Time for which the core was ready to run while another thread had its CPU.
+    pub(crate) cpu_wait: Duration,
     pub(crate) waits: Waits,
 }
 
@@ -59,6 +61,7 @@ impl Counters {
         self.iteration_count += other.iteration_count;
         self.sleeps += other.sleeps;
         self.busy_nanos += other.busy_nanos;
+        self.cpu_wait += other.cpu_wait;
         self.waits.add(&other.waits);
     }
 }

@@ -1,6 +1,7 @@
 //! The [counters] and the [recorder] of each core, and the export of traces.
 
 pub(crate) mod counters;
+pub(crate) mod cpu_wait;
 pub(crate) mod error_counts;
 #[cfg(feature = "node")]
 pub(crate) mod otlp;

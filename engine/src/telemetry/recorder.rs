@@ -21,6 +21,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_core::machine::QueueLengths;
 
 use super::counters::{Counters, Waits};
+use super::cpu_wait::CpuWait;
 use super::stalls::Stalls;
 
 /// Number of counter samples retained, one per timer period.
@@ -54,6 +55,7 @@ pub(crate) struct Recorder {
     pub(crate) stalls: Rc<Stalls>,
     #[cfg(feature = "node")]
     pub(crate) requests: super::requests::Requests,
+    pub(crate) cpu_wait: CpuWait,
     /// Exactly [`SAMPLE_COUNT`] samples, oldest first.
     samples: VecDeque<(Instant, Counters)>,
     /// The requests that were waiting when the previous iteration ended, at `queues_at`.
@@ -68,6 +70,7 @@ impl Recorder {
             stalls: Rc::new(Stalls::new(now, spike_min)),
             #[cfg(feature = "node")]
             requests: super::requests::Requests::new(now),
+            cpu_wait: CpuWait::new(now),
             samples: [(now, Counters::default()); SAMPLE_COUNT].into(),
             queues: QueueLengths::default(),
             queues_at: now,

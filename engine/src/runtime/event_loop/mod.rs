@@ -580,6 +580,8 @@ impl<D: Driver> EventLoop<'_, D> {
         if state.now >= self.next_tick_at {
             self.next_tick_at = state.now + TICK_INTERVAL;
             state.routing.is_due = true;
+            state.counters.cpu_wait +=
+                state.recorder.cpu_wait.on_timer(state.now, state.id, state.node.config.is_pinned);
             state.recorder.on_timer(state.now, &state.counters);
             if state.id == CONTROL_CORE {
                 state.node.background.iter().for_each(|work| work.on_timer(&state.node));
