@@ -2,10 +2,11 @@
 """Counts the instructions and the logged bytes of command shapes with Valgrind, for GridKV and for Valkey.
 
     bench/instructions.py DIR SERVER [SERVER...]      # a column for each binary; one whose name has "valkey" is Valkey
+    bench/instructions.py DIR GRIDKV --cores 1 2 8    # a column for each number of cores, which have one shard each
     bench/instructions.py DIR GRIDKV --layers         # the instructions of each layer
     bench/instructions.py DIR GRIDKV --check FILE     # fails on a regression against a file that --record has written
 
-One client sends pipelines of 64 exchanges to one core, with default durability. Valkey has `appendfsync always`. GridKV
+One client sends pipelines of `--depth` exchanges, with default durability. Valkey has `appendfsync always`. GridKV
 runs on epoll, because Valgrind cannot see what io_uring writes to memory. Compaction and the expiry sweep depend on time,
 so they are not counted, and the instructions are those of the cheapest of several rounds. The bytes are the mean of all
 rounds, and include the padding of commits.
@@ -69,6 +70,8 @@ SHAPES = {
     "SETBIT of 1 MB": lambda: [("SETBIT", "bits", pick(8 * 10**6), 1)],
     "MULTI of SETBIT of 1 MB": lambda: multi(("SETBIT", "bits", pick(8 * 10**6), 1)),
     "MSET of 10": lambda: [("MSET", *(word for _ in range(10) for word in (key(), "v" * 32)))],
+    "MULTI of two counters": lambda: multi(*(("INCR", f"counter{pick(1000)}") for _ in range(2))),
+    "MULTI of 10 SET": lambda: multi(*(SHAPES["SET"]()[0] for _ in range(10))),
     "MULTI of HSET, ZADD and LPUSH": lambda: multi(*SHAPES["HSET"](), *SHAPES["ZADD"](), ("LPUSH", "list", VALUE)),
     "script of a token bucket": lambda: script("bucket", [f"bucket{pick(1000)}"], pick(10**9)),
 }
@@ -90,7 +93,7 @@ def data():
 class Profiled:
     """A server that runs under Valgrind."""
 
-    def __init__(self, cluster, binary):
+    def __init__(self, cluster, binary, cores):
         excluded = [*(f"--toggle-collect={it}" for it in BACKGROUND[cluster.storage]), "--collect-atstart=yes"]
         cluster.prefixes[LOCAL] = [*VALGRIND, *excluded, f"--callgrind-out-file={cluster.directory}/profile"]
         self.directory, self.dump_count, self.is_valkey = cluster.directory, 0, "valkey" in Path(binary).name
@@ -98,7 +101,7 @@ class Profiled:
             settings = "--save", "", "--appendonly", "yes", "--appendfsync", "always"
             self.server = cluster.valkey(*settings, "--auto-aof-rewrite-percentage", 0, binary=binary)
         else:
-            (self.server,) = cluster.start(**UNTUNED | dict(cores=1, runtime="portable", idle="park"))
+            (self.server,) = cluster.start(**UNTUNED | dict(cores=cores, pinned="false", runtime="portable", idle="park"))
         self.connection = self.server.socket()
 
     def send(self, requests):
@@ -113,9 +116,9 @@ class Profiled:
             return sum(it.stat().st_size for it in self.server.data.rglob("*.aof"))
         return self.server.metric("wal_written_bytes_total") or 0
 
-    def profile(self, shape, pipeline_count):
+    def profile(self, shape, pipeline_count, depth):
         """Returns the instructions of each function for some pipelines."""
-        pipelines = [[request for _ in range(DEPTH) for request in shape()] for _ in range(pipeline_count)]
+        pipelines = [[request for _ in range(depth) for request in shape()] for _ in range(pipeline_count)]
         self.control("--zero")
         for requests in pipelines:
             self.send(requests)
@@ -136,11 +139,11 @@ def self_costs(profile):
     return costs
 
 
-def measure(binary, options):
+def measure(binary, cores, options):
     """Returns, for each shape, the instructions of each function and the logged bytes, both per exchange."""
     random.seed(1)
     with Cluster(binary, 1, options.storage, options.directory) as cluster:
-        server, results = Profiled(cluster, binary), {}
+        server, results = Profiled(cluster, binary, cores), {}
         requests = list(data())
         for start in range(0, len(requests), DEPTH):
             server.send(requests[start : start + DEPTH])
@@ -149,9 +152,10 @@ def measure(binary, options):
             if options.only and name not in options.only:
                 continue
             # The first round writes each page once more than the later ones.
-            server.profile(shape, options.pipelines)
-            before, exchange_count = server.logged_bytes(), options.pipelines * DEPTH
-            costs = min((server.profile(shape, options.pipelines) for _ in range(ROUND_COUNT)), key=Counter.total)
+            size = options.pipelines, options.depth
+            server.profile(shape, *size)
+            before, exchange_count = server.logged_bytes(), options.pipelines * options.depth
+            costs = min((server.profile(shape, *size) for _ in range(ROUND_COUNT)), key=Counter.total)
             logged = (server.logged_bytes() - before) / (ROUND_COUNT * exchange_count)
             results[name] = Counter({function: cost / exchange_count for function, cost in costs.items()}), logged
         return results
@@ -188,15 +192,19 @@ def main():
     parser.add_argument("servers", nargs="+")
     parser.add_argument("--only", nargs="+", choices=SHAPES, metavar="SHAPE")
     parser.add_argument("--storage", choices=BACKGROUND, default="file")
+    parser.add_argument("--cores", type=int, nargs="+", default=[1], help="a column for each number of cores and shards")
     parser.add_argument("--pipelines", type=int, default=40, help="the pipelines of one round")
+    parser.add_argument("--depth", type=int, default=DEPTH, help="the exchanges of one pipeline")
     parser.add_argument("--layers", action="store_true", help="also print the layers of the first server")
     parser.add_argument("--functions", type=int, default=0, metavar="N", help="also print its N costliest functions")
     parser.add_argument("--record", type=Path, metavar="FILE")
     parser.add_argument("--check", type=Path, metavar="FILE")
     options = parser.parse_args()
 
-    results = [measure(it, options) for it in options.servers]
-    columns = [f"{Path(it).name}, {unit}" for unit in ("instructions", "bytes") for it in options.servers]
+    runs = [(binary, cores) for binary in options.servers for cores in options.cores]
+    results = [measure(*it, options) for it in runs]
+    names = [Path(binary).name + (f" on {cores} cores" if cores > 1 else "") for binary, cores in runs]
+    columns = [f"{name}, {unit}" for unit in ("instructions", "bytes") for name in names]
     rows = {name: [it[name][0].total() for it in results] + [it[name][1] for it in results] for name in results[0]}
     print_table(columns, rows)
     if options.layers:

@@ -1,7 +1,9 @@
 """Faults of disks."""
 
 import contextlib
+import os
 import subprocess
+from pathlib import Path
 
 from .checks import expect
 
@@ -24,3 +26,27 @@ def corrupt(directory, text):
     with path.open("r+b") as file:
         file.seek(path.read_bytes().index(text))
         file.write(b"\xff")
+
+
+def block_device(directory):
+    """Returns the MAJOR:MINOR of the whole device that holds a directory."""
+    number = os.stat(directory).st_dev
+    path = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    return ((path.parent if (path / "partition").exists() else path) / "dev").read_text().strip()
+
+
+@contextlib.contextmanager
+def limited(directory, writes_per_second):
+    """Yields the words that run a command with a limit on its writes to the device of `directory`. Needs root."""
+    root, device = Path("/sys/fs/cgroup"), block_device(directory)
+    is_unified = (root / "cgroup.controllers").exists()
+    group = (root if is_unified else root / "blkio") / f"gridkv-{os.getpid()}"
+    group.mkdir()
+    try:
+        if is_unified:
+            (group / "io.max").write_text(f"{device} wiops={writes_per_second}")
+        else:
+            (group / "blkio.throttle.write_iops_device").write_text(f"{device} {writes_per_second}")
+        yield ["sh", "-c", 'echo $$ >"$0" && exec "$@"', group / "cgroup.procs"]
+    finally:
+        group.rmdir()

@@ -57,7 +57,7 @@ impl EventSink for View {
     }
 
     fn awaits_subscribers(&mut self) -> bool {
-        self.is_task() || self.is_in_batch() || self.is_dry_run()
+        self.is_task() || self.is_in_batch() || self.is_dry_run() || self.defers_commit
     }
 
     fn send_events(&mut self, entries: Vec<u8>, out: &mut Vec<u8>) {

@@ -82,14 +82,7 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
                 // The time of the last request is measured by whoever has started the transaction.
                 let is_timed = number < count && !command.has(Flag::Fast);
                 let started_at = is_timed.then(|| scope.budget().clock().monotonic());
-                if matches!(grouping, Grouping::Merged) {
-                    ending = commit_or_abort(command, args.as_ref(), scope, protocol, out)?;
-                } else {
-                    let start = out.len();
-                    run_request(command, args.as_ref(), scope, protocol, out)?;
-                    scope.statistics.on_queued_reply(command, &out[start..]);
-                    scope.statistics.flush(&mut scope.published);
-                }
+                ending = run_grouped(command, args.as_ref(), scope, grouping, protocol, out)?;
                 started_at.into_iter().for_each(|at| scope.budget().add_since(at));
             }
         }
@@ -107,9 +100,29 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     Ok(RequestsOutcome { boundaries, ending })
 }
 
+/// Runs one of the requests of [`run_requests`]. A failed request does not end its `MULTI`.
+#[inline]
+pub(crate) fn run_grouped(
+    command: &'static Command,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    grouping: Grouping<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<Ending> {
+    if matches!(grouping, Grouping::Merged) {
+        return commit_or_abort(command, args, scope, protocol, out);
+    }
+    let start = out.len();
+    run_request(command, args, scope, protocol, out)?;
+    scope.statistics.on_queued_reply(command, &out[start..]);
+    scope.statistics.flush(&mut scope.published);
+    Ok(Ending::Completed)
+}
+
 /// Returns true if no further request may be merged, because its client has to read first, or the
 /// commit would be large.
-fn is_large(scope: &TxnScope<'_>, replies: &[u8]) -> bool {
+pub(super) fn is_large(scope: &TxnScope<'_>, replies: &[u8]) -> bool {
     replies.len() + scope.published.len() + scope.view.write_set_bytes() > SMALL_TRANSACTION_BYTES
 }
 

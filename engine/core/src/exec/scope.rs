@@ -410,7 +410,7 @@ pub(crate) fn run_request(
 }
 
 /// Runs the part of a request that concerns one key.
-fn run_part(
+pub(crate) fn run_part(
     command: &Command,
     scope: &mut TxnScope<'_>,
     token: Token,

@@ -1,5 +1,6 @@
 //! The requests of a [transaction](crate::transaction), with their arguments and watched keys.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::effects::Effects;
 use super::job::Access;
-use super::requests::{Grouping, Request, run_requests};
+use super::requests::{Grouping, Request, is_large, is_late, run_requests};
 use super::scope::{PermissionCheck, Reach, TxnScope};
 use super::{Command, Flag, Run};
 use crate::error::Result;
@@ -37,6 +38,15 @@ pub(crate) struct QueuedCommand {
     pub(crate) reply: Option<Vec<u8>>,
 }
 
+/// One of several consecutive `MULTI` transactions of a client that run together.
+#[derive(Debug)]
+struct MergedExec {
+    /// The end index of its requests.
+    requests_end: usize,
+    /// The distance of its reply slot from that of the first.
+    reply_offset: u64,
+}
+
 /// Requests that run atomically.
 #[derive(Debug, Default)]
 pub struct Transaction {
@@ -45,8 +55,10 @@ pub struct Transaction {
     /// The end offset of each argument.
     ends: Vec<usize>,
     pub(crate) requests: Vec<QueuedCommand>,
-    /// True if the replies form the reply to an EXEC.
+    /// True if the replies form the reply to an EXEC, or those to the `execs`.
     pub(crate) is_multi: bool,
+    /// Empty unless transactions were merged.
+    execs: Vec<MergedExec>,
     /// The permissions of the transaction's scripts. `None` grants all. The caller checks the other
     /// requests.
     pub permissions: Option<Arc<dyn PermissionCheck>>,
@@ -137,7 +149,7 @@ impl Watch {
 pub(crate) struct Replies {
     /// The published messages are attached to the last.
     pub(crate) out: Vec<u8>,
-    /// The offsets in `out` between the replies, unless they form the reply to an EXEC.
+    /// The offsets in `out` between separate replies.
     pub(crate) boundaries: Vec<usize>,
 }
 
@@ -183,24 +195,81 @@ impl Transaction {
         }
     }
 
-    /// Returns merged requests without the first `count`.
+    /// Adds some requests of another transaction.
+    fn extend_from(&mut self, other: &Self, requests: Range<usize>) {
+        for index in requests {
+            let request = &other.requests[index];
+            self.push(request.command, request.original, &other.args(index));
+            let added = self.requests.last_mut().expect("the request was added");
+            added.reply.clone_from(&request.reply);
+        }
+    }
+
+    /// Merges a later `MULTI` of the same client, whose reply slot is `reply_offset` after that of this one.
+    /// Neither may have watches.
+    pub(crate) fn merge_exec(&mut self, later: &Self, reply_offset: u64) {
+        assert!(self.watches.is_empty() && later.watches.is_empty(), "a watch concerns one `EXEC`");
+        if self.execs.is_empty() {
+            self.end_exec(0);
+        }
+        self.extend_from(later, 0..later.request_count());
+        self.end_exec(reply_offset);
+    }
+
+    fn end_exec(&mut self, reply_offset: u64) {
+        self.execs.push(MergedExec { requests_end: self.requests.len(), reply_offset });
+    }
+
+    /// Returns what is merged, without the first `count` replies.
     pub(crate) fn skip(&self, count: usize) -> Self {
-        let mut rest = self.empty_like(false);
-        for (index, request) in self.requests.iter().enumerate().skip(count) {
-            rest.push(request.command, request.original, &self.args(index));
-            rest.requests[index - count].reply.clone_from(&request.reply);
+        let mut rest = self.empty_like(self.is_multi);
+        for number in count..self.reply_count() {
+            rest.extend_from(self, self.requests_of(number));
+            if self.is_multi {
+                rest.end_exec(self.reply_offset(number) - self.reply_offset(count));
+            }
         }
         rest
     }
 
-    /// Returns the number of leading requests that an execution attempts.
-    pub(crate) fn attempted_count(&self) -> usize {
-        if self.is_serial { 1 } else { self.request_count() }
+    /// Returns the number of separate replies.
+    pub(crate) fn reply_count(&self) -> usize {
+        if self.is_multi { self.execs.len().max(1) } else { self.request_count() }
     }
 
-    /// Returns true if an execution attempts several requests that have separate replies.
+    /// Returns the distance of the slot of a reply from that of the first.
+    pub(crate) fn reply_offset(&self, number: usize) -> u64 {
+        self.execs.get(number).map_or(number as u64, |it| it.reply_offset)
+    }
+
+    /// Returns the indexes of the requests whose results form a reply.
+    pub(crate) fn requests_of(&self, number: usize) -> Range<usize> {
+        match self.execs.get(number) {
+            Some(exec) => {
+                number.checked_sub(1).map_or(0, |it| self.execs[it].requests_end)..exec.requests_end
+            }
+            None if self.is_multi => 0..self.request_count(),
+            None => number..number + 1,
+        }
+    }
+
+    /// Returns the number of leading replies that an execution attempts.
+    pub(crate) fn attempted_reply_count(&self) -> usize {
+        if self.is_serial { 1 } else { self.reply_count() }
+    }
+
+    /// Returns the number of the requests of those.
+    pub(crate) fn attempted_count(&self) -> usize {
+        if self.is_serial { self.requests_of(0).end } else { self.request_count() }
+    }
+
+    /// Returns true if an execution attempts several separate replies.
     pub(crate) fn is_merged(&self) -> bool {
-        !self.is_multi && self.attempted_count() > 1
+        self.attempted_reply_count() > 1
+    }
+
+    pub(crate) fn grouping(&self) -> Grouping<'_> {
+        if self.is_multi { Grouping::Multi(&self.watches) } else { Grouping::Merged }
     }
 
     /// Returns true if a request may use keys that are not among its arguments.
@@ -324,8 +393,14 @@ impl Transaction {
 
     /// Like [`Transaction::keys`], with what is needed of each record.
     pub(crate) fn reads(&self) -> impl Iterator<Item = (&[u8], Usage)> {
-        let unreplied = (0..self.attempted_count()).filter(|index| self.reply(*index).is_none());
-        let used = unreplied.flat_map(|index| {
+        let used = self.reads_of(0..self.attempted_count());
+        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
+        used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
+    }
+
+    /// Like [`Transaction::reads`], for the keys of some requests.
+    fn reads_of(&self, requests: Range<usize>) -> impl Iterator<Item = (&[u8], Usage)> {
+        requests.filter(|index| self.reply(*index).is_none()).flat_map(|index| {
             let command = self.command(index);
             let mut args = self.args_from(index, 0);
             let usage = command.usage(args.len());
@@ -335,9 +410,7 @@ impl Transaction {
                 _ => (None, command.key_args(&self.args(index)).into_vec()),
             };
             only.into_iter().chain(all).map(move |key| (key, usage))
-        });
-        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
-        used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
+        })
     }
 
     /// Runs the requests on the open write set of `shard`. `keys` are none or all of [`Transaction::keys`].
@@ -350,16 +423,46 @@ impl Transaction {
     ) -> Result<Replies> {
         let permissions = self.permissions.as_deref();
         let scope = &mut TxnScope::new(view, reach).with_permissions(permissions).with_keys(keys);
-        let requests = (0..self.attempted_count()).map(|index| match self.reply(index) {
+        let mut out = Vec::new();
+        let boundaries = if self.is_multi && self.is_merged() {
+            self.run_execs(scope, &mut out)?
+        } else {
+            self.run_range(0..self.attempted_count(), scope, &mut out)?
+        };
+        published::attach(&mut out, &scope.published);
+        Ok(Replies { out, boundaries })
+    }
+
+    /// Runs some requests, and returns the offsets between their separate replies.
+    #[inline]
+    fn run_range(
+        &self,
+        range: Range<usize>,
+        scope: &mut TxnScope<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Vec<usize>> {
+        let requests = range.map(|index| match self.reply(index) {
             Some(reply) => Request::Replied(reply),
             None => Request::Run(self.command(index), self.args(index)),
         });
-        let grouping =
-            if self.is_multi { Grouping::Multi(&self.watches) } else { Grouping::Merged };
-        let mut out = Vec::new();
-        let boundaries =
-            run_requests(scope, requests, grouping, self.protocol, &mut out)?.boundaries;
-        published::attach(&mut out, &scope.published);
-        Ok(Replies { out, boundaries })
+        Ok(run_requests(scope, requests, self.grouping(), self.protocol, out)?.boundaries)
+    }
+
+    /// Like [`Transaction::run_range`], for merged `MULTI` transactions. Only the first is certain to run.
+    fn run_execs(&self, scope: &mut TxnScope<'_>, out: &mut Vec<u8>) -> Result<Vec<usize>> {
+        let (mut boundaries, may_be_slow) = (Vec::new(), self.may_find_keys());
+        for number in 0..self.execs.len() {
+            if number > 0 {
+                if is_large(scope, out) || (may_be_slow && is_late(scope.view)) {
+                    break;
+                }
+                boundaries.push(out.len());
+            }
+            if scope.view.is_task() {
+                scope.view.read_ahead_keys(self.reads_of(self.requests_of(number)))?;
+            }
+            self.run_range(self.requests_of(number), scope, out)?;
+        }
+        Ok(boundaries)
     }
 }

@@ -10,7 +10,8 @@
 //!                Locked -> Preparing -> Prepared -> Locked
 //! ```
 //!
-//! Only the last core of a transaction executes it. The other branches hold their locks until they
+//! While `Copying`, a core runs its [list](crate::transaction::lists) and votes, if the transaction has lists.
+//! Otherwise only the last core executes it. The other branches hold their locks until they
 //! receive their writes, or until the transaction returns to copy further records. A branch waits
 //! for the log only after it has unlocked its keys, unless it is that of a flush.
 
@@ -259,6 +260,8 @@ impl Core {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
         if must_wait {
+            // Other writes may be waiting for its reservations.
+            execution.withdraw_votes().into_iter().for_each(|it| self.send(it, TxnMessage::Wake));
             execution.assert_may_wait_at(self.id);
         }
         let id = self.branches.next_id();
@@ -553,7 +556,7 @@ impl Core {
         if !needs_votes {
             return BranchState::Writing;
         }
-        for participant in execution.participants.iter_mut().filter(|it| !it.commit.is_empty()) {
+        for participant in execution.participants.iter_mut().filter(|it| it.commit.lacks_vote()) {
             self.request_vote(id, participant);
             branch.votes_needed += 1;
         }

@@ -8,6 +8,8 @@ mod disk_queue;
 mod entry;
 mod lent;
 #[cfg(test)]
+mod list_tests;
+#[cfg(test)]
 mod recovery_tests;
 mod requests;
 mod slot_order;

@@ -12,7 +12,7 @@ use crate::account::RequestLimits;
 use crate::account::working_memory::{Grant, OnShortage, WorkingLimits};
 use crate::shard::view::TaskLimits;
 
-fn probe_count(name: &str) -> u64 {
+pub(super) fn probe_count(name: &str) -> u64 {
     gridkv_cluster::probe::take().into_iter().find(|it| it.0 == name).map_or(0, |it| it.1)
 }
 

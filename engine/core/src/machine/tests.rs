@@ -145,17 +145,34 @@ impl Pair {
         self.drain_outputs();
     }
 
+    /// Runs a request of a client of core 1, which must own its key.
+    pub(super) fn run_on_second(&mut self, line: &str) {
+        let (command, args) = parse(line);
+        try_run(&mut self.cores[1], &header(command, args[1]), &args, &mut Vec::new()).unwrap();
+    }
+
     pub(super) fn send_all(&mut self, lines: &[&str]) {
         lines.iter().for_each(|line| self.send(line));
     }
 
     pub(super) fn exec(&mut self, lines: &[&str]) {
-        let mut transaction = Transaction::multi();
-        for (command, args) in lines.iter().map(|line| parse(line)) {
-            transaction.push(command, command, &args);
+        self.exec_merged(&[lines]);
+    }
+
+    /// Sends consecutive transactions of one client.
+    pub(super) fn exec_merged(&mut self, transactions: &[&[&str]]) {
+        let queue = |lines: &&[&str]| {
+            let mut transaction = Transaction::multi();
+            for (command, args) in lines.iter().map(|line| parse(line)) {
+                transaction.push(command, command, &args);
+            }
+            transaction
+        };
+        let (mut first, slot) = (queue(&transactions[0]), self.next_slot());
+        for later in transactions[1..].iter().map(queue) {
+            first.merge_exec(&later, self.next_slot().sequence - slot.sequence);
         }
-        let slot = self.next_slot();
-        self.cores[0].begin(transaction, slot);
+        self.cores[0].begin(first, slot);
         self.drain_outputs();
     }
 

@@ -1,7 +1,7 @@
 //! The transactions of this core's clients, from start to reply. See
 //! [`transaction`](crate::transaction).
 //!
-//! A transaction over several cores holds its locks for two round trips between them. Those that
+//! A transaction over several cores holds its locks for one or two round trips between them. Those that
 //! need one of its keys *follow* it instead of queueing for that key one by one, and then run as a
 //! group. This is group commit for locks and messages. A group that fails is retried one by one.
 
@@ -30,6 +30,7 @@ use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
 use crate::shard::{Key, View};
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
+use crate::transaction::lists::Lists;
 use crate::wait::Completed;
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
@@ -261,7 +262,8 @@ impl Core {
     fn start_group(&mut self, members: Vec<Member>) {
         gridkv_cluster::probe!(members.len() > 1, "transactions run as a group");
         let group = members.iter().map(|it| Arc::clone(&it.transaction)).collect();
-        let execution = Execution::new(self.next_transaction_id(), group, &self.shards);
+        let lists = Lists::plan(&group, &self.shards);
+        let execution = Execution::new(self.next_transaction_id(), group, lists, &self.shards);
         self.register(execution, members);
     }
 
@@ -274,7 +276,7 @@ impl Core {
         }
         let member = self.member(transaction, ReplyTarget::Job);
         let group = [Arc::clone(&member.transaction)].into();
-        let mut execution = Execution::new(self.next_transaction_id(), group, &self.shards);
+        let mut execution = Execution::new(self.next_transaction_id(), group, None, &self.shards);
         execution.set_job(job, &self.shards);
         // This may be called while a branch advances, so the new one waits for its turn.
         self.register(execution, vec![member]);
@@ -363,7 +365,10 @@ impl Core {
         execution: &Execution,
     ) -> Option<Completed<Result<Replies, Error>>> {
         let Execution { id, transactions, is_exclusive, participants, .. } = execution;
-        let is_first_attempt = id.origin != self.id && participants.len() == 1 && !is_exclusive;
+        let is_first_attempt = id.origin != self.id
+            && participants.len() == 1
+            && !is_exclusive
+            && !execution.has_lists();
         is_first_attempt.then(|| self.try_run_transaction(&transactions[0]))?
     }
 
@@ -458,8 +463,10 @@ impl Core {
         };
         let transaction = member.transaction;
 
-        let slot =
-            |index: usize| ReplyPosition { sequence: first.sequence + index as u64, ..first };
+        let slot = |index: usize| ReplyPosition {
+            sequence: first.sequence + transaction.reply_offset(index),
+            ..first
+        };
         let reply = |index, bytes| CoreOutput::Reply(slot(index), bytes);
         let done_count = match result {
             Ok(Replies { mut out, boundaries }) => {
@@ -481,12 +488,12 @@ impl Core {
             }
             Err(failure) => {
                 let error = error_reply(&failure, transaction.is_multi());
-                let count = if transaction.is_merged() { transaction.request_count() } else { 1 };
+                let count = transaction.attempted_reply_count();
                 self.outputs.extend((0..count).map(|index| reply(index, error.clone())));
                 count
             }
         };
-        if !transaction.is_multi() && done_count < transaction.request_count() {
+        if done_count < transaction.reply_count() {
             let rest = Box::new(transaction.skip(done_count));
             self.outputs.push_back(CoreOutput::Remainder(slot(done_count), rest));
         }

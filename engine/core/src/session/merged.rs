@@ -3,6 +3,7 @@
 //!
 //! - Multi-key reads and writes (MGET, EXISTS, TOUCH, MSET, DEL, UNLINK).
 //! - Scripts. Each still has its own time limit, and is rolled back alone if it fails.
+//! - `MULTI` transactions without watches. Each still commits or aborts as a whole, and regardless of the others.
 //!
 //! The core may run only the first of them, and return the *remainder*. That keeps its reply slots,
 //! and waits for the client to read like any other request.
@@ -18,8 +19,12 @@ use crate::reply_to::ReplyPosition;
 /// No request is added to a transaction that has this many requests or bytes.
 const REQUEST_COUNT_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Merged `MULTI` transactions have at most this many commands and bytes together, so that their owners can
+/// run them inline.
+const QUEUED_COUNT_MAX: usize = 512;
+const QUEUED_BYTES_MAX: usize = 256 << 10;
 
-/// Requests that the core does not have, and the first of their consecutive reply slots.
+/// Requests that the core does not have, and the first of their reply slots.
 pub(super) type Merged = (Box<Transaction>, ReplyPosition);
 
 impl<H: Host> Session<H> {
@@ -33,18 +38,48 @@ impl<H: Host> Session<H> {
         args: &[&[u8]],
     ) -> bool {
         let Some((pending, _)) = &self.merged else { return false };
-        let is_same_kind = |command: &Command| match pending.command(0).is_script() {
-            true => command.is_script(),
+        let is_same_kind = |command: &Command| match pending.is_multi() {
+            true => self.continues_execs(pending, command),
+            false if pending.command(0).is_script() => command.is_script(),
             false => Placement::of(host).is_isolated(command, args),
         };
         let can_merge = command.is_some_and(is_same_kind)
-            && pending.request_count() < REQUEST_COUNT_MAX
+            && pending.reply_count() < REQUEST_COUNT_MAX
             && pending.memory_bytes() < REQUEST_BYTES_MAX
             && args.len() <= STEP_KEYS_MAX;
         if !can_merge {
             self.flush_merged(host);
         }
         can_merge
+    }
+
+    /// Returns true if `command` belongs to a `MULTI` that can join the `pending` ones.
+    fn continues_execs(&self, pending: &Transaction, command: &Command) -> bool {
+        match (self.client.multi.as_ref().map(|it| &it.transaction), command.run) {
+            (None, _) => command.name == "multi",
+            (Some(queued), Run::Exec) => {
+                queued.is_executable()
+                    && pending.request_count() + queued.request_count() <= QUEUED_COUNT_MAX
+                    && pending.memory_bytes() + queued.memory_bytes() <= QUEUED_BYTES_MAX
+            }
+            (Some(_), _) => command.runs_in_transaction() || matches!(command.run, Run::EvalSha),
+        }
+    }
+
+    /// Sends a transaction of this node that cannot run at once, or adds it to the pending requests.
+    pub(super) fn defer_transaction(&mut self, host: &mut H, transaction: Transaction) {
+        let position = self.defer_reply(host, Gather::One, 1, &[]);
+        if let Some((pending, first)) = &mut self.merged {
+            return pending.merge_exec(&transaction, position.sequence - first.sequence);
+        }
+        let may_merge = transaction.is_multi()
+            && transaction.watches.is_empty()
+            && self.client.reply_mode == ReplyMode::On
+            && Placement::of(host).has_local_log();
+        self.merged = Some((Box::new(transaction), position));
+        if !may_merge {
+            self.flush_merged(host);
+        }
     }
 
     /// Runs a script or a multi-key command on a standalone node, or adds it to the pending requests.
@@ -84,7 +119,7 @@ impl<H: Host> Session<H> {
     }
 
     fn send_merged(&mut self, host: &mut H, (requests, first): Merged) {
-        self.barrier = Some(first.sequence + requests.request_count() as u64 - 1);
+        self.barrier = Some(first.sequence + requests.reply_offset(requests.reply_count() - 1));
         host.core_mut().submit(Submission::Transaction(*requests, first));
     }
 

@@ -13,7 +13,7 @@ use crate::exec::request::RequestHeader;
 use crate::exec::scope::PermissionCheck;
 use crate::exec::transaction::{Args, Transaction};
 use crate::exec::{Command, Flag, Run};
-use crate::machine::{AtomicRequest, Submission};
+use crate::machine::AtomicRequest;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::resp::Reply;
@@ -307,9 +307,9 @@ impl<H: Host> Session<H> {
     fn run_locally(&mut self, host: &mut H, mut transaction: Transaction) {
         self.attribute(&mut transaction);
         self.record_affinity(host, transaction.keys().next());
-        let Some(Completed { result, hold }) = host.core_mut().try_run(&transaction) else {
-            let reply_position = self.defer_barrier(host, &[]);
-            return host.core_mut().submit(Submission::Transaction(transaction, reply_position));
+        let done = self.merged.is_none().then(|| host.core_mut().try_run(&transaction));
+        let Some(Completed { result, hold }) = done.flatten() else {
+            return self.defer_transaction(host, transaction);
         };
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);

@@ -86,7 +86,12 @@ impl Commit {
 
     /// Returns true if the core has yet to reserve its space.
     pub(crate) fn needs_vote(&self) -> bool {
-        !self.is_empty() && !self.is_flush && !self.is_prepared
+        self.lacks_vote() && !self.is_flush
+    }
+
+    /// Like [`Commit::needs_vote`], and true for a flush, whose vote reserves nothing.
+    pub(crate) fn lacks_vote(&self) -> bool {
+        !self.is_empty() && !self.is_prepared
     }
 
     pub(crate) const fn is_ordered(&self) -> bool {
@@ -95,9 +100,13 @@ impl Commit {
 
     /// Withdraws the vote, which is then repeated in the order of the shards.
     pub(crate) fn make_ordered(&mut self) {
+        self.withdraw_vote();
+        self.is_ordered = true;
+    }
+
+    pub(crate) fn withdraw_vote(&mut self) {
         self.release_space();
         self.is_prepared = false;
-        self.is_ordered = true;
     }
 
     pub(crate) fn holds_space(&self) -> bool {

@@ -1,8 +1,9 @@
 //! Transactions: the requests between MULTI and EXEC, a script, or an atomic multi-key command.
 //!
 //! A transaction runs inline, without locks, on the core that owns its keys, if they are in one
-//! shard, unlocked and in memory. Every other transaction runs as a task under
-//! two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
+//! shard, unlocked and in memory. Every other transaction uses two-phase locking (Eswaran et al., "The
+//! notions of consistency and predicate locks", 1976). If possible, each shard runs its own commands, as
+//! one of the transaction's [`lists`]. Otherwise it runs as a task:
 //!
 //! ```text
 //!   lock and copy, core by core -> run on the copies -> write and unlock -> reply
@@ -20,7 +21,7 @@
 //!
 //! - A transaction waits for a lock only before it runs, and while it holds none on a core with a
 //!   higher index. See the order of resources in `account::Resource`.
-//! - A transaction holds no lock while it waits for the log.
+//! - A transaction holds no lock while it waits for the log, and no space while it waits for a lock.
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
 //! - After a crash, a node has either all of a transaction's writes or none, at every durability.
@@ -29,6 +30,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod execution;
+pub(crate) mod lists;
 pub(crate) mod locks;
 #[cfg(feature = "commands")]
 pub mod split;

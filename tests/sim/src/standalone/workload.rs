@@ -105,8 +105,8 @@ pub(super) async fn run_client(client: Connection) {
         let keys = &group(client.random(options.group_count));
         client.read_shared(keys);
         match if client.random(3) == 0 { favourite } else { client.random(110) } {
-            0..20 => client.append(keys).await,
-            20..25 => client.append_merged(keys).await,
+            0..18 => client.append(keys).await,
+            18..25 => client.append_merged(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
             52..54 => client.append_in_transaction(&keys[client.random(keys.len())..][..1]).await,
@@ -202,19 +202,26 @@ impl Connection {
         self.complete_write(number, &reply);
     }
 
-    /// Appends through pipelined scripts.
+    /// Appends through pipelined scripts or transactions.
     async fn append_merged(&self, keys: &[String]) {
         let group_count = self.node().options.group_count;
         let groups = [keys, &group(self.random(group_count)), keys];
-        let (mut numbers, mut lines) = (Vec::new(), Vec::new());
+        let (mut writes, mut lines, script_odds) = (Vec::new(), Vec::new(), self.random(3));
         for keys in groups {
             let (number, all) = (self.begin(keys, Action::Append), keys.join(" "));
-            lines.push(format!("EVAL {APPEND_UNDECLARED} 1 {} {number}, {all}", keys[0]));
-            numbers.push(number);
+            let script = format!("EVAL {APPEND_UNDECLARED} 1 {} {number}, {all}", keys[0]);
+            if self.random(2) < script_odds {
+                lines.push(script);
+            } else {
+                let appends = line_per_key(keys, |key| format!("APPEND {key} {number},"));
+                lines.push("MULTI".to_owned());
+                lines.extend(if self.random(8) == 0 { vec![script] } else { appends });
+                lines.push("EXEC".to_owned());
+            }
+            writes.push((number, lines.len() - 1));
         }
         let replies = self.pipeline(&lines).await;
-        assert_eq!(replies.len(), numbers.len(), "each script has a reply");
-        numbers.into_iter().zip(&replies).for_each(|(number, it)| self.complete_write(number, it));
+        writes.into_iter().for_each(|(number, at)| self.complete_write(number, &replies[at]));
     }
 
     async fn append_expiring(&self, keys: &[String]) {

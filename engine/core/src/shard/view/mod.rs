@@ -112,6 +112,8 @@ pub struct View {
     /// The role of the running command.
     pub(crate) role: Role,
     key_scope: KeyScope,
+    /// True while the open write set is going to be committed in a later event loop iteration.
+    pub(crate) defers_commit: bool,
     pub(crate) slice: TimeSlice,
     pub(crate) tasks: TaskPool,
     token_key: TokenKey,
@@ -166,6 +168,7 @@ impl View {
             batch: batch::BatchAccess::default(),
             role: Role::Producer,
             key_scope: KeyScope::Shard,
+            defers_commit: false,
             slice: TimeSlice::new(STEP_WORK),
             tasks: TaskPool::default(),
             token_key,

@@ -560,6 +560,26 @@ impl View {
         self.resume_write_set(writes);
     }
 
+    /// Runs `work` on a new write set, and returns its writes instead of applying them. Returns `None` if
+    /// `work` does, has to wait, or exceeds the memory bound.
+    pub(crate) fn collect_writes(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Option<()>,
+    ) -> Option<Vec<KeyWrite>> {
+        let mut writes = std::mem::take(&mut self.spare_writes);
+        // The store lends a page only until its next tick.
+        writes.lent.version = Version::ZERO;
+        self.resume_write_set(writes);
+        self.defers_commit = true;
+        let result = work(self);
+        self.defers_commit = false;
+        let mut writes = self.suspend_write_set();
+        let is_complete = result.is_some() && writes.check().is_ok() && !self.store().must_retry();
+        let taken = is_complete.then(|| writes.take_writes());
+        self.recycle_write_set(writes);
+        taken
+    }
+
     /// Admits and applies the writes of the transaction, or drops them. Fails like [`Self::write`].
     pub(crate) fn commit_write_set(&mut self) -> Result<()> {
         let mut writes = self.suspend_write_set();

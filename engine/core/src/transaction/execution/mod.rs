@@ -1,5 +1,5 @@
-//! The state and messages of a transaction that travels across the cores of its keys, copying their
-//! records.
+//! The state of a transaction that travels across the cores of its keys. The diagram shows one that copies
+//! their records. The others run as [lists](super::lists).
 //!
 //! ```text
 //!   client's core            second core              last core
@@ -15,6 +15,9 @@
 //! (Prepare, Vote), which is the first phase of a two-phase commit. No step waits for a log: a crash is handled
 //! by the [recovery point](gridkv_storage::backend::RecoveryPoint) of the node.
 
+mod messages;
+mod owners;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -24,7 +27,9 @@ use gridkv_cluster::{ShardRange, Token, WallTime};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
+pub(crate) use self::messages::{BranchAddress, Report, TxnMessage, Vote};
 use super::commit::{Commit, PREFETCH_COUNT};
+use super::lists::Lists;
 use super::locks::BranchId;
 use crate::account::Resource;
 use crate::account::working_memory::{Grant, OnShortage};
@@ -60,47 +65,6 @@ pub(crate) type CoreIds = SmallVec<[usize; 4]>;
 /// The transactions of an [`Execution`].
 pub(crate) type Group = SmallVec<[Arc<Transaction>; 1]>;
 
-/// A transaction message between cores.
-pub(crate) enum TxnMessage {
-    /// Lock and copy this core's keys, then continue.
-    Visit(Box<Execution>),
-    /// Check these writes and return them with a vote.
-    Prepare(BranchId, Commit, BranchAddress),
-    /// A participant's vote, sent to the last core.
-    Vote(BranchId, Vote),
-    /// Apply the writes and unlock. Send a report if the commit needs one.
-    Commit(BranchId, Commit),
-    /// Tells the client's core that one core's writes are durable or have failed.
-    Report(Report),
-    /// The long reply of a core to the forwarded request with this number.
-    LongReply(usize, u64, Vec<u8>),
-    /// The [sequencer](crate::shard::sequencer) has news for a shard of this core.
-    Wake,
-}
-
-/// Identifies a branch across the cores of a node.
-#[derive(Clone, Copy)]
-pub(crate) struct BranchAddress {
-    pub(crate) core: usize,
-    pub(crate) id: BranchId,
-}
-
-/// A participant's reply to `Prepare`. It returns the writes, with the error if they were rejected.
-pub(crate) struct Vote {
-    pub(crate) core: usize,
-    pub(crate) commit: Commit,
-    pub(crate) failure: Option<Failure>,
-}
-
-/// The result of a transaction on one core, sent to the client's core.
-pub(crate) struct Report {
-    pub(crate) number: u64,
-    pub(crate) failure: Option<Failure>,
-    pub(crate) has_written: bool,
-    /// Set only by the last core that the transaction visited.
-    pub(crate) execution: Option<Box<Execution>>,
-}
-
 /// A core that the transaction visits.
 pub(crate) struct Participant {
     pub(crate) core: usize,
@@ -123,8 +87,18 @@ pub(crate) enum Next {
     /// The visits of [`Execution::next_core`].
     Visits,
     Commit,
-    /// It must start over as an exclusive transaction. No core is left to visit.
+    /// It must start over: as a task if it has lists, and otherwise as an exclusive one. No core is left to visit.
     Restart,
+}
+
+/// Where the commands of a transaction run.
+enum Strategy {
+    /// At the owners of their keys.
+    Lists(Lists),
+    /// A list needs a task after all.
+    Abandoned,
+    /// On the last core, on copies of their records.
+    Task,
 }
 
 /// A transaction in progress. It moves from core to core.
@@ -149,6 +123,7 @@ pub(crate) struct Execution {
     /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
     pub(crate) query: Option<Query>,
+    strategy: Strategy,
     /// The core of its task, once it has the locks of its declared keys.
     task_core: Option<usize>,
     /// The undeclared keys that the task has used, and the tokens of all its keys from then on.
@@ -177,7 +152,13 @@ pub(crate) struct Execution {
 }
 
 impl Execution {
-    pub(crate) fn new(id: TransactionId, transactions: Group, shards: &Shards) -> Box<Self> {
+    /// Creates a transaction that runs as a task, unless it has `lists`.
+    pub(crate) fn new(
+        id: TransactionId,
+        transactions: Group,
+        lists: Option<Lists>,
+        shards: &Shards,
+    ) -> Box<Self> {
         let is_read = transactions.iter().all(|it| it.access() == Access::Read);
         let mut execution = Box::new(Self {
             id,
@@ -191,6 +172,7 @@ impl Execution {
             replies: Vec::new(),
             report_count: 1,
             query: None,
+            strategy: Strategy::Task,
             task_core: None,
             found_keys: Vec::new(),
             locked: FxHashSet::default(),
@@ -205,6 +187,10 @@ impl Execution {
             changed_at: WallTime::EPOCH,
             stops_time: false,
         });
+        if let Some(lists) = lists {
+            execution.set_lists(lists, shards);
+            return execution;
+        }
         let keys = reads(&execution.transactions).map(|(key, _)| key);
         let mut cores: CoreIds = SmallVec::new();
         for core in keys.map(|key| shards.core_of(shards.token_key().slot(key).first())) {
@@ -236,7 +222,7 @@ impl Execution {
         database: Option<Database>,
         shards: &Shards,
     ) -> Box<Self> {
-        let mut flush = Self::new(id, [Arc::default()].into(), shards);
+        let mut flush = Self::new(id, [Arc::default()].into(), None, shards);
         flush.access = Access::Any;
         flush.is_exclusive = true;
         let layout = shards.layout();
@@ -257,11 +243,14 @@ impl Execution {
         flush
     }
 
-    /// Starts over without locks, as an exclusive transaction. The keys that it has found count as
+    /// Starts over without locks. See [`Next::Restart`]. The keys that it has found count as
     /// declared. Its task must have been dropped.
     pub(crate) fn restart(self, shards: &Shards) -> Box<Self> {
+        let mut new = Self::new(self.id, self.transactions, None, shards);
+        if matches!(self.strategy, Strategy::Abandoned) {
+            return new;
+        }
         gridkv_cluster::probe!(true, "a transaction starts over");
-        let mut new = Self::new(self.id, self.transactions, shards);
         (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
         new.stops_time = self.stops_time;
         // Its keys are copied once time has stopped.
@@ -306,6 +295,7 @@ impl Execution {
     pub(crate) fn assert_may_wait_at(&self, core: usize) {
         assert!(!self.has_run(), "a running transaction waits for no lock");
         self.grant.assert_may_wait_for(Resource::Lock);
+        assert!(self.participants.iter().all(|it| !it.commit.holds_space()), "locks precede space");
         let mut later = self.participants.iter().filter(|it| it.core >= core);
         assert!(later.all(|it| it.branch.is_none()), "locks are awaited in the order of cores");
     }
@@ -355,6 +345,9 @@ impl Execution {
 
     /// Returns the distinct tokens that a visit to `core` must lock.
     pub(crate) fn take_tokens(&mut self, core: usize, shards: &Shards) -> SmallVec<[Token; 8]> {
+        if let Strategy::Lists(lists) = &self.strategy {
+            return lists.tokens(shards);
+        }
         if self.has_run() {
             return self.unlocked.extract_if(.., |it| shards.core_of(*it) == core).collect();
         }
@@ -364,21 +357,27 @@ impl Execution {
         tokens
     }
 
-    /// Discards the copies from a core above `core`, which is visited again later. Returns the
+    /// Discards the results from a core above `core`, which is visited again later. Returns the
     /// branch whose locks must be released there. Only the client's core is visited out of order,
     /// so there is at most one such core.
     pub(crate) fn back_off(&mut self, core: usize, shards: &Shards) -> Option<(usize, BranchId)> {
         let locked =
             self.participants.iter_mut().find(|it| it.branch.is_some() && it.core > core)?;
         let released = (locked.core, locked.branch.take()?);
-        (locked.wanted, locked.found) = Default::default();
-        self.plan_cores(|it| it == released.0, shards);
+        (locked.wanted, locked.found, locked.commit, locked.is_served) = Default::default();
+        if !self.has_lists() {
+            self.plan_cores(|it| it == released.0, shards);
+        }
         Some(released)
     }
 
-    /// Copies the wanted records of this core, and answers a query for it. Records on disk are
-    /// requested together. After [`Halt::Wait`], call it again.
+    /// Runs the lists of this core, or copies its wanted records and answers a query for it. Records on
+    /// disk are requested together. After [`Halt::Wait`], call it again.
     pub(crate) fn serve(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
+        if self.has_lists() {
+            self.run_lists(core, shards);
+            return Ok(());
+        }
         if self.stops_time {
             self.copied_at = shards.iter().map(Shard::now).fold(self.copied_at, WallTime::max);
         }
@@ -477,6 +476,9 @@ impl Execution {
         slot: &mut Option<TransactionTask>,
         shards: &mut Shards,
     ) -> Result<Next, Failure> {
+        if let Some(next) = self.finish_lists(shards) {
+            return Ok(next);
+        }
         let token = shards.first_token().expect("a transaction runs on a core with a shard");
         if self.task_core.replace(shards.core_of(token)).is_none() && self.is_exclusive {
             self.grant.exempt();
@@ -600,26 +602,33 @@ impl Execution {
 
     /// Adds the writes to the commits of their cores.
     fn distribute(&mut self, writes: Vec<KeyWrite>, shards: &Shards) {
-        // A shard that was only read is marked too, or a crash could keep a write without its cause.
-        let is_marked = shards.have_logs() && !writes.is_empty() && self.used_shards.len() > 1;
-        for shard in self.used_shards.clone().into_iter().filter(|_| is_marked) {
-            self.participant(shards.layout().core_of_shard(shard)).commit.marked =
-                self.used_shards.clone();
+        if !writes.is_empty() {
+            self.mark_shards(shards);
         }
         for write in writes {
             self.participant(shards.core_of(write.token)).commit.writes.push(write);
         }
     }
 
+    /// Has a transaction over several logs write a marker to each. A shard that was only read is marked too,
+    /// or a crash could keep a write without its cause.
+    fn mark_shards(&mut self, shards: &Shards) {
+        if shards.have_logs() && self.used_shards.len() > 1 {
+            for shard in self.used_shards.clone() {
+                self.participant(shards.layout().core_of_shard(shard)).commit.marked =
+                    self.used_shards.clone();
+            }
+        }
+    }
+
     /// Returns true if no shard may be written before all have agreed.
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
-        let may_reject = shards.have_logs() || shards.iter().any(Shard::has_memory_limit);
         let writers = self.participants.iter().filter(|it| !it.commit.is_empty());
         let needs_order = |it: &Participant| {
             !it.commit.marked.is_empty() || (it.commit.is_flush && shards.have_logs())
         };
         self.participants.iter().any(needs_order)
-            || (may_reject && self.access != Access::Any && writers.count() > 1)
+            || (may_reject(shards) && self.access != Access::Any && writers.count() > 1)
     }
 
     /// Returns the first core that has yet to reserve its space. All commits must be with the participants.
@@ -640,6 +649,11 @@ impl Execution {
             commit.decision = Some(Arc::clone(decision.get_or_insert_with(decide)));
         }
     }
+}
+
+/// Returns true if a store may lack the space for a commit.
+fn may_reject(shards: &Shards) -> bool {
+    shards.have_logs() || shards.iter().any(Shard::has_memory_limit)
 }
 
 fn reads(transactions: &Group) -> impl Iterator<Item = (&[u8], Usage)> {

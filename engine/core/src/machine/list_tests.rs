@@ -1,0 +1,82 @@
+//! Tests of transactions that run as [lists](crate::transaction::lists).
+
+use std::time::Duration;
+
+use gridkv_cluster::Now;
+
+use super::task_tests::probe_count;
+use super::tests::{NOW, Pair};
+
+const RUNS_AS_LISTS: &str = "a transaction runs as lists";
+
+/// Sets the time of both cores to `millis` after the start.
+fn set_time(pair: &mut Pair, millis: u64) -> Now {
+    let now = Now::new(NOW.at, NOW.wall + Duration::from_millis(millis));
+    pair.cores.iter_mut().for_each(|core| core.shards.set_now(now.wall));
+    now
+}
+
+/// Returns the reply to a transaction whose first list runs 10 ms before the other. `meanwhile` runs in between.
+fn reply_across_time(setup: &[&str], meanwhile: &[&str], lines: &[&str]) -> String {
+    let mut pair = Pair::new(None);
+    pair.send_all(setup);
+    pair.run_until_idle();
+    pair.exec(lines);
+    let now = set_time(&mut pair, 10);
+    meanwhile.iter().for_each(|line| pair.run_on_second(line));
+    for id in (0..100).map(|it| it % 2) {
+        pair.deliver_mail(1 - id);
+        pair.cores[id].run_iteration(now);
+    }
+    pair.replies.pop().unwrap()
+}
+
+#[test]
+fn replies_are_in_the_order_of_the_commands() {
+    let mut pair = Pair::new(None);
+    let lines = ["MSET a 1 b 2", "INCR a", "LPUSH b x", "MGET b a {a}x", "EXISTS a b a", "DEL b a"];
+    pair.exec(&lines);
+    pair.run_until_idle();
+    let wrong_type = "-WRONGTYPE Operation against a key holding the wrong kind of value";
+    assert_eq!(pair.replies, [format!("*6 +OK :2 {wrong_type} *3 $1 2 $1 2 $-1 :3 :2")]);
+    assert_eq!(probe_count(RUNS_AS_LISTS), 1);
+}
+
+#[test]
+fn merged_transactions_share_their_messages() {
+    let mut pair = Pair::new(None);
+    pair.exec_merged(&[&["INCR a", "INCR b"], &[], &["INCR b"], &["GET b", "INCR a"]]);
+    assert_eq!(pair.run_until_idle(), 2);
+    assert_eq!(pair.replies, ["*2 :1 :1", "*0", "*1 :2", "*2 $1 2 :2"]);
+    assert_eq!(probe_count(RUNS_AS_LISTS), 1);
+}
+
+#[test]
+fn command_that_combines_shards_runs_as_a_task() {
+    let mut pair = Pair::new(None);
+    pair.exec_merged(&[&["INCR a", "INCR b"], &["RENAME a c", "GET c"]]);
+    pair.run_until_idle();
+    assert_eq!(pair.replies, ["*2 :1 :1", "*2 +OK $1 1"]);
+    assert_eq!(probe_count(RUNS_AS_LISTS), 0);
+}
+
+#[test]
+fn keys_that_expire_together_are_seen_together() {
+    let reply =
+        reply_across_time(&["SET a 1 PX 5", "SET b 1 PX 5"], &["GETDEL a"], &["GET a", "GET b"]);
+    assert_eq!(reply, "*2 $-1 $-1");
+    let setup = ["SET a 1", "HSET b f 1", "HPEXPIRE b 5 FIELDS 1 f"];
+    assert_eq!(reply_across_time(&setup, &["SET a 2"], &["GET a", "HGET b f"]), "*2 $1 2 $-1");
+}
+
+#[test]
+fn lists_have_one_time() {
+    let lines = ["PEXPIRE a 100", "PEXPIRE b 100", "PEXPIRETIME a", "PEXPIRETIME b"];
+    let reply = reply_across_time(&["SET a 1", "SET b 1"], &[], &lines);
+    assert_eq!(reply, "*4 :1 :1 :1700000000100 :1700000000100");
+}
+
+#[test]
+fn key_has_no_more_time_than_it_was_given() {
+    assert_eq!(reply_across_time(&[], &["SET a 1 PX 100"], &["PTTL a", "GET b"]), "*2 :100 $-1");
+}
