@@ -7,16 +7,10 @@ pub mod core_forwarding;
 mod disk_queue;
 mod entry;
 mod lent;
-#[cfg(test)]
-mod list_tests;
-#[cfg(test)]
-mod recovery_tests;
 mod requests;
 mod slot_order;
 pub mod stalls;
 mod sweep;
-#[cfg(test)]
-mod task_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transactions;

@@ -8,10 +8,10 @@ use gridkv_storage::Durability;
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 
-use super::Core;
-use super::core_forwarding::Mail;
-use super::tests::{NOW, Pair, core_with, parse, token_key};
+use super::{NOW, Pair, core_with, parse, token_key};
 use crate::exec::transaction::Transaction;
+use crate::machine::Core;
+use crate::machine::core_forwarding::Mail;
 use crate::shard::{ShardOptions, Store};
 
 pub(super) fn disks() -> [SimulatedDisk; 2] {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use gridkv_cluster::Now;
 
-use super::task_tests::probe_count;
-use super::tests::{NOW, Pair};
+use super::tasks::probe_count;
+use super::{NOW, Pair};
 
 const RUNS_AS_LISTS: &str = "a transaction runs as lists";
 

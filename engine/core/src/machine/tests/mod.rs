@@ -1,6 +1,10 @@
 //! Tests of two cores with manually driven mail and iterations. Random schedules and faults are
 //! covered in `tests/sim/src/standalone`.
 
+mod lists;
+mod recovery;
+mod tasks;
+
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use gridkv_cluster::Now;
 use gridkv_storage::disk::SimulatedDisk;
 
-use super::recovery_tests::{after_crash, disks, pair_on};
-use super::stalls::Awaited;
-use super::tests::{NOW, Pair};
+use super::recovery::{after_crash, disks, pair_on};
+use super::{NOW, Pair};
 use crate::account::RequestLimits;
 use crate::account::working_memory::{Grant, OnShortage, WorkingLimits};
+use crate::machine::stalls::Awaited;
 use crate::shard::view::TaskLimits;
 
 pub(super) fn probe_count(name: &str) -> u64 {
