@@ -1,10 +1,11 @@
 //! Measures how long a core is ready to run while another thread has its CPU.
 //!
 //! The kernel can move an unpinned thread to an idle CPU. A pinned core must wait, and so must the clients of
-//! all other cores that use its keys. The source is the second field of `/proc/thread-self/schedstat`; see
-//! `Documentation/scheduler/sched-stats.rst` in Linux.
+//! all other cores that use its keys.
 
 use std::time::{Duration, Instant};
+
+use super::process::thread_waiting_time;
 
 /// A sample takes three system calls.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ impl CpuWait {
         if now < self.sampled_at + SAMPLE_INTERVAL {
             return Duration::ZERO;
         }
-        let (waited, fraction) = self.record(now, total_waiting_time());
+        let (waited, fraction) = self.record(now, thread_waiting_time());
         if let Some(fraction) = fraction.filter(|_| is_pinned) {
             tracing::warn!(
                 core,
@@ -62,11 +63,6 @@ impl CpuWait {
         }
         (waited, is_due.then_some(fraction))
     }
-}
-
-fn total_waiting_time() -> Option<Duration> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    text.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 #[cfg(test)]

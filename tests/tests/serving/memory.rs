@@ -177,10 +177,10 @@ fn events_of_a_script_are_bounded() {
         listener.cmd("SUBSCRIBE __keyevent@0__:incrby");
         let key = "k".repeat(10_000);
         let script = "for _ = 1, ARGV[1] do redis.pcall('INCR', KEYS[1]) end";
-        let error = flatten(&client.call(&["EVAL", script, "1", &key, "200"]));
-        assert!(error.contains("(request_memory)"), "{error:.80}");
-        client.call(&["EVAL", script, "1", &key, "20"]);
-        assert_eq!(flatten(&client.call(&["GET", &key])), "20");
+        client.call(&["EVAL", script, "1", &key, "200"]);
+        assert_eq!(flatten(&client.call(&["GET", &key])), "200");
+        // It would miss events, so it is disconnected.
+        assert!(listener.read_to_end().0.len() < 1 << 20);
     }
 }
 

@@ -3,16 +3,44 @@
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{ReadEnd, bulk, encode, items, numbered_keys, ok, variadic};
+use gridkv_tests::client::{ReadEnd, bulk, encode, items, numbered_keys, ok, simple, variadic};
 use gridkv_tests::model::{Model, random_value, request};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::seed;
 
+/// Returns a random transaction, with the reply to each of its requests. A few are discarded or invalid.
+fn transaction(rng: &mut Rng, model: &mut Model) -> Vec<(Vec<Vec<u8>>, Value)> {
+    let word = |name: &str| vec![name.as_bytes().to_vec()];
+    let queued: Vec<_> = (0..rng.usize(..4)).map(|_| request(rng, 60)).collect();
+    let mut steps = vec![(word("MULTI"), ok())];
+    steps.extend(queued.iter().map(|args| (args.clone(), simple("QUEUED"))));
+    let error = |text: &str| Value::Error(text.into());
+    match rng.u8(..20) {
+        0 => steps.push((word("DISCARD"), ok())),
+        1 => steps.extend([
+            (word("GET"), error("ERR wrong number of arguments for 'get' command")),
+            (word("EXEC"), error("EXECABORT Transaction discarded because of previous errors.")),
+        ]),
+        _ => steps
+            .push((word("EXEC"), Value::Array(queued.iter().map(|it| model.apply(it)).collect()))),
+    }
+    steps
+}
+
 /// Sends random requests in chunks of random length from another thread, and compares each reply
 /// with the model.
 fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
-    let requests: Vec<_> = (0..count).map(|_| request(rng, 60)).collect();
-    let bytes: Vec<u8> = requests.iter().flat_map(|args| encode(args)).collect();
+    let (mut requests, transaction_percent) = (Vec::new(), [0, 30, 95][rng.usize(..3)]);
+    for _ in 0..count {
+        if rng.u8(..100) < transaction_percent {
+            requests.extend(transaction(rng, model));
+        } else {
+            let args = request(rng, 60);
+            let reply = model.apply(&args);
+            requests.push((args, reply));
+        }
+    }
+    let bytes: Vec<u8> = requests.iter().flat_map(|(args, _)| encode(args)).collect();
     let mut client = node.connect();
     let mut send = client.sender();
     let mut chunks = Vec::new();
@@ -24,9 +52,8 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
         at += len;
     }
     let sender = std::thread::spawn(move || chunks.iter().for_each(|chunk| send(chunk)));
-    for (index, args) in requests.iter().enumerate() {
+    for (index, (args, expected)) in requests.into_iter().enumerate() {
         let reply = client.reply();
-        let expected = model.apply(args);
         let label: Vec<_> = args.iter().take(4).map(|it| it.escape_ascii().to_string()).collect();
         assert!(
             reply == expected,

@@ -199,6 +199,16 @@ impl<'a> EventEncoder<'a> {
     }
 }
 
+/// Returns true if the reply shows that the command with this event has changed nothing, even if it has written.
+fn reports_no_change(event: &str, reply: &[u8]) -> bool {
+    match (event, reply) {
+        ("sadd" | "pfadd" | "xtrim", b":0\r\n") => true,
+        // The reply for each ID is 1 if its entry was deleted.
+        ("xdel", [b'*', ..]) => memchr::memmem::find(reply, b":1\r").is_none(),
+        _ => false,
+    }
+}
+
 fn encode(
     command: &Command,
     args: &[&[u8]],
@@ -211,18 +221,12 @@ fn encode(
     let options = options(command, args);
     let has = |option: &str| options.iter().any(|it| is_keyword(it, option));
     let (class, name) = main_event(command, has);
-    let is_unchanged = match (name, reply) {
-        ("sadd" | "pfadd" | "xtrim", b":0\r\n") => true,
-        // The reply for each ID is 1 if its entry was deleted.
-        ("xdel", [b'*', ..]) => memchr::memmem::find(reply, b":1\r").is_none(),
-        _ => false,
-    };
     if name.is_empty() {
         // Reads and claims have no event of their own, but may create their consumer.
         let streams = writes.iter().filter(|it| it.detail == Some(Detail::NewConsumer));
         streams.for_each(|it| emit(class, "xgroup-createconsumer", &it.key));
     }
-    if name.is_empty() || is_unchanged || writes.is_empty() {
+    if name.is_empty() || reports_no_change(name, reply) || writes.is_empty() {
         return encoder.entries;
     }
     let is_emptied =

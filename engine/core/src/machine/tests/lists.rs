@@ -77,6 +77,6 @@ fn lists_have_one_time() {
 }
 
 #[test]
-fn key_has_no_more_time_than_it_was_given() {
+fn key_never_gains_time_to_live() {
     assert_eq!(reply_across_time(&[], &["SET a 1 PX 100"], &["PTTL a", "GET b"]), "*2 :100 $-1");
 }

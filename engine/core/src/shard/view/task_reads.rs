@@ -433,7 +433,7 @@ mod tests {
 
     /// A long read is divided into rounds, each of which should be contiguous on disk.
     #[test]
-    fn pages_are_read_in_the_order_of_their_numbers() {
+    fn pages_are_read_in_numerical_order() {
         let keys: Vec<_> = (0..600).map(|it| Id { token: 0, serial: 0 }.page_key(it)).collect();
         let read = |(key, token): (&PageKey, u64)| {
             Read::new(Key { bytes: key, token: Token(token) }, Usage::Value)
