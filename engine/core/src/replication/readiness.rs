@@ -1,6 +1,7 @@
 //! Checks whether requests at `quorum` would be served, which is what a ready node promises.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::{NodeId, Now, Token};
@@ -8,6 +9,9 @@ use gridkv_storage::shared::ReadGate;
 
 use super::Replication;
 use crate::shard::{Shard, Shards};
+
+/// A member becomes ready after this time even if some of its slots have no leader yet. Requests then elect one.
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A reason why a core does not serve all keys at `quorum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,11 +72,12 @@ impl Replication {
     }
 
     /// Returns true if other nodes may not know yet that this node has started. If another node
-    /// were stopped now, they might not find a quorum.
+    /// were stopped now, they might not find a quorum. Also true while its slots elect their leaders.
     pub fn is_recently_started(&self, now: Now) -> bool {
         // Only its first comparisons show whether it is far behind.
         let is_checking = |at| {
-            now.at < at + super::ANNOUNCEMENT_DELAY && self.anti_entropy.has_first_comparisons()
+            (now.at < at + super::ANNOUNCEMENT_DELAY && self.anti_entropy.has_first_comparisons())
+                || (now.at < at + TAKEOVER_WAIT_MAX && self.slots.has_first_takeovers())
         };
         self.announced_at.is_none_or(|at| now.at < at || is_checking(at))
             && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
