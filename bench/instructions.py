@@ -101,7 +101,7 @@ class Profiled:
             settings = "--save", "", "--appendonly", "yes", "--appendfsync", "always"
             self.server = cluster.valkey(*settings, "--auto-aof-rewrite-percentage", 0, binary=binary)
         else:
-            (self.server,) = cluster.start(**UNTUNED | dict(cores=cores, pinned="false", runtime="portable", idle="park"))
+            (self.server,) = cluster.start(**UNTUNED | dict(cores=cores, shards="cores", pinned="false", runtime="portable", idle="park"))
         self.connection = self.server.socket()
 
     def send(self, requests):

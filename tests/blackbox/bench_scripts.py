@@ -56,12 +56,14 @@ RUNS = dict(
     pipelines=lambda: script("pipelines", directory, binary),
     resident=lambda: script("resident", binary, LIMIT_MIB="16"),
     shapes=lambda: script("shapes", directory, binary, "valkey-server", "hot counters"),
+    shards=lambda: script("shards", directory, binary, 0, 0.2),
     slots=slots,
     slow_links=lambda: run("unshare", "--net", sys.executable, BENCH / "slow_links.py", directory, binary, 200),
     strings=lambda: script("strings", directory, binary, 0.01),
     subscribers=lambda: script("subscribers", binary, "scripts"),
     summarize=summarize,
     suspension=lambda: script("suspension", directory, binary),
+    takeover=lambda: script("takeover", directory, binary, 100),
     transactions=lambda: script("transactions", directory, binary, "valkey-server"),
 )
 

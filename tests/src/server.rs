@@ -71,7 +71,8 @@ fn reset_env(command: &mut Command) {
             command.env_remove(name);
         }
     }
-    command.env("GRIDKV_STORAGE", "memory");
+    // The default number of shards depends on the disk.
+    command.env("GRIDKV_STORAGE", "memory").env("GRIDKV_SHARDS", "cores");
 }
 
 /// The result of a process that has exited.

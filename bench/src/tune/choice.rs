@@ -107,7 +107,7 @@ pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Bindings {
         ("cores", &*cores),
         ("durability", "commit"),
         ("idle", "auto"),
-        ("shards", "cores"),
+        ("shards", if mode == TuneMode::Embedded { "cores" } else { "auto" }),
         ("storage", "file"),
         ("sync", "auto"),
     ];

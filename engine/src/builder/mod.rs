@@ -96,7 +96,7 @@ impl Builder {
     /// the copy, the directory keeps its shard count.
     #[must_use]
     pub fn shards(mut self, count: u16) -> Self {
-        self.config.shards = Some(count);
+        self.config.shards = crate::config::ShardCount::Fixed(count);
         self
     }
 

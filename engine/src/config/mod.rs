@@ -88,6 +88,25 @@ pub enum Cores {
     Cpus(Vec<usize>),
 }
 
+/// The number of shards of a new data directory, or of a node without one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ShardCount {
+    /// One per core, or with `commit` durability as many as the disk sustains, if those are fewer.
+    Auto,
+    /// One per core.
+    PerCore,
+    /// This many. An existing directory must have as many.
+    Fixed(u16),
+}
+
+impl ShardCount {
+    /// Returns the number, unless it depends on the machine.
+    pub const fn fixed(self) -> Option<u16> {
+        if let Self::Fixed(count) = self { Some(count) } else { None }
+    }
+}
+
 /// The format of log output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
@@ -116,8 +135,8 @@ pub struct Config {
     pub admin: Option<SocketAddr>,
     /// The CPUs that the cores run on.
     pub cores: Cores,
-    /// Number of shards; `None` for one per core.
-    pub shards: Option<u16>,
+    /// Number of shards.
+    pub shards: ShardCount,
     /// The placement of database 0. It must be that of existing data, and of the cluster.
     pub database_zero: DatabaseZero,
     /// Storage backend, by name.
@@ -242,7 +261,7 @@ impl Default for Config {
             core_ports: CorePortsConfig::default(),
             admin: None,
             cores: Cores::All,
-            shards: None,
+            shards: ShardCount::Auto,
             database_zero: DatabaseZero::Sharded,
             storage: String::new(),
             data: PathBuf::new(),
@@ -386,6 +405,7 @@ impl Config {
             cores: Cores::Count(1),
             is_pinned: false,
             has_shared_reads: true,
+            shards: ShardCount::PerCore,
             is_resharded: true,
             cache: Some(memory::SMALL_CACHE_BYTES),
             ..Self::default()

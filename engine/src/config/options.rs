@@ -19,7 +19,7 @@ use super::syntax::{
 use super::text::{
     BOOLEAN, CERTIFICATE_POLICIES, CORE_COUNT, CPUS, DIRECTORY, DURABILITY, ENDPOINT, EVENTS,
     EVICTION, IDLE, LOG_FORMATS, PATH, PERMISSIONS, PLACEMENTS, POSITIVE_TIME, QUORUM_TIMEOUT,
-    RUNTIMES, SECURITY_MODES, SEGMENT, SYNC_METHODS, TEXT, TIME, USER_MAPPINGS,
+    RUNTIMES, SECURITY_MODES, SEGMENT, SHARD_COUNT, SYNC_METHODS, TEXT, TIME, USER_MAPPINGS,
 };
 
 /// The description of one option, for help texts and listings.
@@ -118,8 +118,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "number of cores, one per CPU (all: every CPU, up to the container's CPU limit)";
     CPU "cpus": "LIST|any" = "any", cores: CPUS,
         "CPUs to run on, such as 0,2-3 (instead of cores)";
-    CPU "shards": "N|cores" = "cores", shards: Or("cores", Number(1, 4_096)),
-        "number of shards that partition the keys";
+    CPU "shards": "N|cores|auto" = "auto", shards: SHARD_COUNT,
+        "number of shards that partition the keys (auto: one per core, or as many as the disk sustains)";
     Storage "database_0": "sharded|single" = "sharded", database_zero: PLACEMENTS,
         "placement of database 0, fixed when the data is created (sharded: over all cores and \
          nodes; single: in one slot, so that all its keys can be used together in a cluster)";

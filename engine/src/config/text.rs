@@ -16,7 +16,7 @@ use super::syntax::{
     Custom, Number, OneOf, ParseResult, Shared, Syntax as _, format_size, invalid, join, parsed,
 };
 use super::tls::{CertificateUser, ClientCertificates};
-use super::{Cores, Idle, LogFormat, RuntimeKind};
+use super::{Cores, Idle, LogFormat, RuntimeKind, ShardCount};
 
 pub(super) const TEXT: Custom<String> = parsed(|text| Ok(text.to_owned()));
 pub(super) const PATH: Custom<PathBuf> =
@@ -74,6 +74,19 @@ pub(super) const DURABILITY: Custom<Durability> = Custom(durability, |mode| matc
     Durability::Interval(time) => format!("interval:{}", format_duration(time)),
     Durability::None => "none".to_owned(),
 });
+
+pub(super) const SHARD_COUNT: Custom<ShardCount> = Custom(
+    |text| match text {
+        "auto" => Ok(ShardCount::Auto),
+        "cores" => Ok(ShardCount::PerCore),
+        _ => Number(1, 4_096).parse(text).map(ShardCount::Fixed),
+    },
+    |count| match count {
+        ShardCount::Auto => "auto".to_owned(),
+        ShardCount::PerCore => "cores".to_owned(),
+        ShardCount::Fixed(count) => count.to_string(),
+    },
+);
 
 // `cores` and `cpus` share one field, so the default of one must not reset the other.
 pub(super) const CORE_COUNT: Shared<Cores> = Shared(set_core_count, |cores| match cores {

@@ -8,10 +8,10 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender};
 use gridkv_cluster::TokenKey;
 use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
-use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
-use gridkv_storage::{DiskOptions, LossPolicy};
+use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe, sustained_log_count};
+use gridkv_storage::{DiskOptions, Durability, LossPolicy};
 
-use crate::config::Config;
+use crate::config::{Config, ShardCount};
 use crate::error::OpenError;
 
 /// Interval at which the manifest follows the progress of the shards.
@@ -28,16 +28,19 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the configured directory, creating it with `shard_count` shards if missing.
+    /// Opens the configured directory, creating it with up to `shard_count` shards if missing.
     /// Fails if it conflicts with the option `shards` or `database_0`.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = config.database_zero.secret(random_secret());
-        let settings =
-            DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
+        let settings = || DirectorySettings {
+            shard_count: new_shard_count(config, shard_count),
+            segment_bytes: config.segment,
+            token_secret,
+        };
         #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
-        let mut directory = Directory::open_or_create(&config.data, &settings)?;
+        let mut directory = Directory::open_or_create_with(&config.data, settings)?;
         check_membership(config, &directory)?;
-        if let Some(configured) = config.shards
+        if let Some(configured) = config.shards.fixed()
             && configured != directory.shard_count()
         {
             let found = directory.shard_count();
@@ -76,7 +79,11 @@ impl DataDir {
         }
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
-        if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
+        if config.is_resharded
+            && config.shards != ShardCount::Auto
+            && config.storage == "file"
+            && config.cluster.address.is_none()
+        {
             reshard(&mut directory, shard_count, method)?;
         }
         if let Err(error) = directory.record_node_files() {
@@ -167,6 +174,23 @@ impl ProgressRecorder {
         // A panic has been logged, and the previous manifest remains valid.
         let _ = self.thread.join();
     }
+}
+
+/// Returns the number of shards for a new directory, of the `wanted` ones.
+fn new_shard_count(config: &Config, wanted: u16) -> u16 {
+    let syncs_often = config.is_on_disk() && config.durability == Durability::Commit;
+    if config.shards != ShardCount::Auto || !syncs_often {
+        return wanted;
+    }
+    // The creation of the shards reports a disk that does not work.
+    let count = sustained_log_count(&config.data, wanted).unwrap_or(wanted);
+    if count < wanted {
+        tracing::info!(
+            "the disk sustains the syncs of {count} shards, so the other cores only serve connections; if \
+             reads or scripts matter more than writes, create the directory with --shards cores"
+        );
+    }
+    count
 }
 
 /// Fails if the records of a member would be served without its cluster. They may be incomplete, and

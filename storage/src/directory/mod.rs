@@ -252,6 +252,14 @@ impl Directory {
         path: &Path,
         settings: &DirectorySettings,
     ) -> Result<Self, DirectoryError> {
+        Self::open_or_create_with(path, || *settings)
+    }
+
+    /// Like [`Self::open_or_create`]. Calls `settings` only for a new directory, once that exists and is locked.
+    pub fn open_or_create_with(
+        path: &Path,
+        settings: impl FnOnce() -> DirectorySettings,
+    ) -> Result<Self, DirectoryError> {
         let lock = create_and_lock(path)?;
         resharding::commit_or_discard(path)?;
         match read_manifest(path)? {
@@ -260,7 +268,7 @@ impl Directory {
                 directory.remove_partial_snapshots();
                 Ok(directory)
             }
-            None => Self::initialize(path, settings, random_id(path)?, lock),
+            None => Self::initialize(path, &settings(), random_id(path)?, lock),
         }
     }
 
@@ -452,7 +460,7 @@ fn ensure_no_foreign_files(path: &Path) -> Result<(), DirectoryError> {
     }
     for name in names {
         let is_expected = match name.as_str() {
-            LOCK | MANIFEST_TMP | LOST_AND_FOUND => true,
+            LOCK | MANIFEST_TMP | LOST_AND_FOUND | crate::disk::SCRATCH_FILE => true,
             name if name.starts_with(IDENTITY_PREFIX) => true,
             name if is_layout_directory(name) => is_empty_directory(&path.join(name)),
             _ => false,

@@ -32,7 +32,8 @@ pub use self::direct::DirectDisk;
 #[cfg(feature = "file")]
 pub(crate) use self::direct::parse_file_name;
 pub use self::port::{IoPort, Submission};
-pub use self::probe::{ProbeResult, probe};
+pub(crate) use self::probe::SCRATCH_FILE;
+pub use self::probe::{ProbeResult, probe, sustained_log_count};
 #[cfg(any(test, feature = "testing"))]
 pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
 #[cfg(feature = "file")]

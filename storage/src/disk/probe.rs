@@ -1,4 +1,5 @@
-//! Measures which sync method is faster on a disk, because no device property reveals it.
+//! Measures which sync method is faster on a disk, and how many logs it sustains, because no device
+//! property reveals either.
 //!
 //! On a disk with power-loss protection, a write-through costs no extra time, while a sync still
 //! needs a round trip to the device. On a disk without it, a write-through may take twice as long
@@ -28,6 +29,15 @@ const ROUND_COUNT_MIN: usize = 5;
 const TIME_TARGET: Duration = Duration::from_millis(80);
 const TIME_MAX: Duration = Duration::from_millis(800);
 
+/// Concurrent writes are counted for this long, after a throttled disk has had as long to use up its burst.
+const COUNTING_TIME: Duration = Duration::from_millis(150);
+const WRITER_COUNT_MAX: u16 = 64;
+/// A log that gets this many durable writes per second is limited by its CPU rather than by the disk.
+const WRITES_PER_LOG: f64 = 5_000.0;
+
+/// The name of the temporary files. A crash may leave an empty one.
+pub(crate) const SCRATCH_FILE: &str = "probe.tmp";
+
 /// The faster method of a disk, as measured by [`probe`]. On a busy disk the result may vary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
@@ -54,13 +64,87 @@ pub fn probe(directory: &Path) -> io::Result<ProbeResult> {
     }
 }
 
-fn measure(directory: &Path) -> io::Result<ProbeResult> {
-    let file = open_scratch_file(directory)?;
-    let buffer = zeroed(BLOCK_BYTES);
-    for block in 0..BLOCK_COUNT {
-        write(&file, block, &buffer, ReadWriteFlags::empty())?;
+/// Returns how many of `wanted` logs can commit concurrently in a directory without queueing for its disk, but
+/// at least two. More would divide the same operations into smaller commits, and lower the throughput of
+/// writes. Unless at most two are wanted, blocks for about half a second on a disk with a thousand operations
+/// per second, and writes 32 KiB for each of up to 64 logs.
+///
+/// # Errors
+///
+/// The operating system's error if a thread cannot be started, or a file cannot be created, written or synced.
+pub fn sustained_log_count(directory: &Path, wanted: u16) -> io::Result<u16> {
+    if wanted <= 2 {
+        return Ok(wanted);
     }
+    let ProbeResult { method, latency: Some(latency) } = probe(directory)? else {
+        return Ok(wanted);
+    };
+    let writer_count = wanted.min(WRITER_COUNT_MAX);
+    let files: Vec<_> =
+        (0..writer_count).map(|_| written_file(directory)).collect::<Result<_, _>>()?;
+    let counted_from = Instant::now() + COUNTING_TIME;
+    let count = std::thread::scope(|scope| {
+        let start = |file| {
+            std::thread::Builder::new()
+                .spawn_scoped(scope, move || count_writes(file, method, counted_from))
+        };
+        let writers: Vec<_> = files.iter().map(start).collect::<Result<_, _>>()?;
+        writers
+            .into_iter()
+            .map(|it| it.join().expect("a writer does not panic"))
+            .sum::<io::Result<u32>>()
+    })?;
+    let writes_per_second = f64::from(count) / COUNTING_TIME.as_secs_f64();
+    tracing::debug!(
+        writes_per_second,
+        ?latency,
+        writer_count,
+        "measured concurrent durable writes"
+    );
+    Ok(choose_log_count(wanted, writes_per_second, latency))
+}
+
+/// Returns the number of durable writes that complete within [`COUNTING_TIME`] after `counted_from`.
+fn count_writes(file: &OwnedFd, method: SyncMethod, counted_from: Instant) -> io::Result<u32> {
+    let (buffer, mut count) = (zeroed(BLOCK_BYTES), 0);
+    loop {
+        let block = u64::from(count) % BLOCK_COUNT;
+        if method == SyncMethod::Dsync {
+            write(file, block, &buffer, ReadWriteFlags::DSYNC)?;
+        } else {
+            write(file, block, &buffer, ReadWriteFlags::empty())?;
+            rustix::fs::fdatasync(file)?;
+        }
+        match Instant::now().checked_duration_since(counted_from) {
+            Some(elapsed) if elapsed >= COUNTING_TIME => return Ok(count),
+            Some(_) => count += 1,
+            None => {}
+        }
+    }
+}
+
+/// The product of a disk's throughput and of the `latency` of a lone write is the number of writes that it
+/// serves at once (Little's law).
+fn choose_log_count(wanted: u16, writes_per_second: f64, latency: Duration) -> u16 {
+    let sustained = writes_per_second * latency.as_secs_f64().max(1.0 / WRITES_PER_LOG);
+    // A smaller shortfall may be noise.
+    if sustained >= 0.75 * f64::from(wanted.min(WRITER_COUNT_MAX)) {
+        return wanted;
+    }
+    (2..wanted).rfind(|count| f64::from(*count) <= sustained).unwrap_or(2)
+}
+
+/// Returns a temporary file whose blocks are allocated.
+fn written_file(directory: &Path) -> io::Result<OwnedFd> {
+    let (file, buffer) =
+        (open_scratch_file(directory)?, zeroed(BLOCK_COUNT as usize * BLOCK_BYTES));
+    write(&file, 0, &buffer, ReadWriteFlags::empty())?;
     rustix::fs::fsync(&file)?;
+    Ok(file)
+}
+
+fn measure(directory: &Path) -> io::Result<ProbeResult> {
+    let (file, buffer) = (written_file(directory)?, zeroed(BLOCK_BYTES));
     let mut samples = Samples::default();
     let started_at = Instant::now();
     while samples.needs_more(started_at.elapsed()) {
@@ -123,7 +207,7 @@ fn median(times: &mut [Duration]) -> Duration {
 /// Opens a temporary file and unlinks it immediately, so that nothing is left behind however the
 /// probe exits.
 fn open_scratch_file(directory: &Path) -> io::Result<OwnedFd> {
-    let path = directory.join("probe.tmp");
+    let path = directory.join(SCRATCH_FILE);
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
     let file = match rustix::fs::open(&path, flags | OFlags::DIRECT, mode) {
@@ -142,8 +226,9 @@ fn write(file: &OwnedFd, block: u64, buffer: &Buffer, flags: ReadWriteFlags) -> 
     let offset = block * BLOCK_BYTES as u64;
     loop {
         match rustix::io::pwritev2(file, &[IoSlice::new(buffer)], offset, flags) {
-            Ok(BLOCK_BYTES) => return Ok(()),
-            Ok(_) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) if written == buffer.len() => return Ok(()),
+            // A regular file takes only a part if the disk is full.
+            Ok(_) => return Err(Errno::NOSPC.into()),
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -166,6 +251,28 @@ mod tests {
         assert!([SyncMethod::Dsync, SyncMethod::Fdatasync].contains(&method));
         assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
         assert!(probe(&directory.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn log_count_follows_the_disk() {
+        let count =
+            |wanted, rate, micros| choose_log_count(wanted, rate, Duration::from_micros(micros));
+        // Cloud volumes with 3,000 and 16,000 operations per second.
+        assert_eq!([count(4, 3_000.0, 150), count(16, 3_000.0, 1_100)], [2, 3]);
+        assert_eq!([count(16, 15_000.0, 1_000), count(64, 16_000.0, 1_010)], [16, 16]);
+        // A drive with power-loss protection serves few writes at once, but very many.
+        assert_eq!([count(16, 300_000.0, 20), count(128, 300_000.0, 20)], [16, 128]);
+        assert_eq!(count(16, 0.0, 500_000), 2);
+    }
+
+    #[test]
+    fn log_count_probe_leaves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!((2..=5).contains(&sustained_log_count(directory.path(), 5).unwrap()));
+        assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
+        let missing = directory.path().join("missing");
+        assert!(sustained_log_count(&missing, 3).is_err());
+        assert_eq!(sustained_log_count(&missing, 1).unwrap(), 1);
     }
 
     #[test]

@@ -20,7 +20,7 @@ LOCAL, MIB = "127.0.0.1", 1 << 20
 CORES = min(2, len(os.sched_getaffinity(0)))
 # The options of a node unless a test overrides them. They allow for several debug builds on a busy machine.
 # Many checks provoke errors, for which they should not wait.
-TEST_OPTIONS = dict(cores=1, pinned="false", segment="1MiB", script_timeout="10s", quorum_timeout="0s")
+TEST_OPTIONS = dict(cores=1, shards="cores", pinned="false", segment="1MiB", script_timeout="10s", quorum_timeout="0s")
 # For measurements: restores the server's defaults.
 UNTUNED = dict.fromkeys(TEST_OPTIONS)
 # For checks that allow no error: a busy machine must not cause timeouts.

@@ -5,7 +5,7 @@ use std::path::Path;
 use gridkv::Engine;
 use gridkv::error::OpenError;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, numbered_keys, ok, text};
+use gridkv_tests::client::{bulk, numbered_keys, ok, report_field, text};
 use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
 use gridkv_tests::full::{self, SmallDisk};
 use gridkv_tests::node::{Node, Shape};
@@ -236,6 +236,26 @@ fn server_stores_on_disk_by_default() {
     let mut durable = ServerProcess::on_disk(&data, "");
     durable.terminate();
     assert_eq!(durable.count_in_log(&["keys are lost"]), 0, "{:#?}", durable.lines);
+}
+
+#[test]
+fn disk_limits_only_the_default_shards_that_sync() {
+    let shard_count = |data: &Path, options: &str| {
+        let mut server =
+            ServerProcess::on_disk(data, &format!("--cores 4 --pinned false {options}"));
+        let count: u16 = report_field(&text(&server.connect().cmd("INFO")), "shards");
+        assert_eq!(
+            server.count_in_log(&["--shards cores"]) > 0,
+            count < 4 && options.contains("auto")
+        );
+        server.terminate();
+        count
+    };
+    let [(_first, measured), (_second, lazy)] = ["measured", "lazy"].map(temp_path);
+    let count = shard_count(&measured, "--shards auto");
+    assert!((2..=4).contains(&count), "{count}");
+    assert_eq!(shard_count(&measured, "--shards cores"), count);
+    assert_eq!(shard_count(&lazy, "--shards auto --durability none"), 4);
 }
 
 #[test]

@@ -243,11 +243,11 @@ fn directory_settings(
     let mut config = Config::default();
     // A member without slots may have no snapshot to read.
     if let Some(Source { directory, .. }) = sources.snapshots.first() {
-        config.shards = Some(directory.shard_count());
         config.segment = directory.segment_bytes();
         config.database_zero = directory.token_key().database_zero();
     }
-    let shard_count = options.shard_count.or(config.shards).unwrap_or(1);
+    let saved_count = sources.snapshots.first().map(|it| it.directory.shard_count());
+    let shard_count = options.shard_count.or(saved_count).unwrap_or(1);
     let segment_bytes = options.segment_bytes.unwrap_or(config.segment);
     let token_secret = config.database_zero.secret(random_bytes()?);
     Ok(DirectorySettings { shard_count, segment_bytes, token_secret })

@@ -22,7 +22,7 @@ use gridkv_storage::directory::Directory;
 use super::plan_file::{Plan, PlannedSource, SlotRange, directory_id, expand_ranges};
 use super::random_bytes;
 use super::sources::{Selection, Sources, write_new};
-use crate::config::Config;
+use crate::config::{Config, ShardCount};
 use crate::runtime::identity_files::initial_store_id;
 
 /// The options allowed on a line of the members file.
@@ -57,7 +57,7 @@ fn build_plan(options: PlanOptions<'_>, out: &Path) -> Result<Plan, String> {
     let sources = Sources::open(&selection, out)?;
     let has_all_members = sources.check_coverage(&selection)?;
     // By default, members get the shard count of the snapshots.
-    config.shards = Some(sources.snapshots[0].directory.shard_count());
+    config.shards = ShardCount::Fixed(sources.snapshots[0].directory.shard_count());
     config.database_zero = sources.snapshots[0].directory.token_key().database_zero();
     let file = members.display().to_string();
     let text = std::fs::read_to_string(members).map_err(|error| format!("{file}: {error}"))?;
@@ -131,7 +131,10 @@ fn parse_member(fields: &[&str], location: &str, mut config: Config) -> Result<M
         zone: config.cluster.zone,
         weight: config.cluster.virtual_nodes,
         ring_seed: key.id().0,
-        shard_count: config.shards.ok_or_else(|| format!("{location}: shards= needs a number"))?,
+        shard_count: config
+            .shards
+            .fixed()
+            .ok_or_else(|| format!("{location}: shards= needs a number"))?,
         store: 0,
         version: config.cluster.protocol,
     })
@@ -249,7 +252,7 @@ mod tests {
     }
 
     fn defaults() -> Config {
-        Config { shards: Some(2), ..Config::default() }
+        Config { shards: ShardCount::Fixed(2), ..Config::default() }
     }
 
     #[test]

@@ -105,6 +105,7 @@ fn create_mailboxes(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), Open
 fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<DataDir>>, u16), OpenError> {
     let shard_count = config
         .shards
+        .fixed()
         .unwrap_or_else(|| u16::try_from(core_count).expect("the CPU count fits in 16 bits"));
     let needs_data = config.is_on_disk() || config.cluster.address.is_some();
     let data = needs_data.then(|| DataDir::open(config, shard_count)).transpose()?;

@@ -91,7 +91,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
     let options = RestoreOptions {
         selection: selection(matches)?,
         destination,
-        shard_count: config.shards,
+        shard_count: config.shards.fixed(),
         segment_bytes: matches.contains_id("segment").then_some(config.segment),
         scratch_bytes,
     };
