@@ -23,6 +23,24 @@ fn waitaof_makes_earlier_writes_survive_a_crash() {
 }
 
 #[test]
+fn waitaof_works_on_cores_without_shards() {
+    for durability in ["interval:1h", "commit"] {
+        let data = tempfile::tempdir().unwrap();
+        let options = format!("--cores 3 --pinned false --shards 1 --durability {durability}");
+        let mut program = ServerProcess::on_disk(data.path(), &options);
+        // A new connection goes to the core with the fewest.
+        let mut clients = [(); 3].map(|()| program.connect());
+        for client in &mut clients {
+            client.cmd("INCR n");
+            assert_eq!(client.cmd_text("WAITAOF 1 0 0"), "1 0", "{durability}");
+        }
+        program.signal(Signal::KILL);
+        program.wait();
+        assert_eq!(ServerProcess::on_disk(data.path(), &options).connect().cmd_text("GET n"), "3");
+    }
+}
+
+#[test]
 fn wait_ends_by_timeout_unblock_or_departure() {
     let node = Node::on_two_cores();
     let (mut admin, mut waiter) = (node.connect(), node.connect());

@@ -330,7 +330,8 @@ impl Shards {
         self.iter().map(|shard| (shard.index(), shard.resolved_position())).collect()
     }
 
-    /// Returns true if the stores have write-ahead logs, and therefore work in every iteration.
+    /// Returns true if the stores have write-ahead logs, and therefore work in every iteration. A core without
+    /// shards has none, whatever the backend.
     #[inline]
     pub fn have_logs(&self) -> bool {
         self.iter().next().is_some_and(Shard::has_log)

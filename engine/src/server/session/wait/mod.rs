@@ -60,7 +60,7 @@ pub(crate) fn count_at_once(call: &mut SessionCall<'_, '_>) -> Result<(), Failur
 
 fn parse(state: &ServerState, command: &Command, args: &[&[u8]]) -> Result<WaitRequest, Failure> {
     let request = WaitRequest::parse(command, args)?;
-    if request.needs_local && !state.core.shards.have_logs() {
+    if request.needs_local && !state.node.config.is_on_disk() {
         let text = "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.";
         return Err(Failure::text(text));
     }

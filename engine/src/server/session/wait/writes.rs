@@ -21,7 +21,7 @@ pub(super) fn known_count(
     writes: &ClientWrites,
     persistence: Persistence,
 ) -> usize {
-    let is_durable = state.core.shards.have_logs()
+    let is_durable = state.node.config.is_on_disk()
         && [state.node.config.durability, state.settings.durability] == [Durability::Commit; 2];
     match (view_of(state), persistence) {
         (None, _) if state.is_replicated() => 0,
