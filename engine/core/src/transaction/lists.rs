@@ -17,11 +17,12 @@
 //!
 //! - A list never waits. If it would have to, or has a failure that concerns other commands, all lists are
 //!   dropped, and the transaction starts over as a task.
-//! - All lists run at the time of the first. No key or field that they read expires before the last one runs,
-//!   or has received its expiry since the first.
+//! - All lists run at the time of the first, and within [`DELAY_MAX`] of it. No key or field that they read expires
+//!   before the last one runs, or has received its expiry since the first.
 //! - Replies and messages are in the order of the commands.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use gridkv_cluster::{Token, ValueType, WallTime};
 use gridkv_storage::Lookup;
@@ -44,6 +45,10 @@ use crate::types::hash::next_field_expiry;
 
 /// A transaction with more keys would exceed the time slice of its owners.
 const KEY_COUNT_MAX: usize = 4_096;
+
+/// The longest time from the first list to the last, during which the transaction may have waited for a lock.
+/// An expiry that it sets is this much earlier than that of a task.
+const DELAY_MAX: Duration = Duration::from_millis(4);
 
 /// What one entry of a list does.
 #[derive(Clone, Copy)]
@@ -221,6 +226,9 @@ impl Lists {
             }
             let now = *self.now.get_or_insert(own_now);
             self.ran_at = self.ran_at.max(own_now);
+            if self.ran_at > now + DELAY_MAX {
+                return None;
+            }
             view.store().shard.set_now(now);
             let is_current = (is_last && self.ran_at == now)
                 || self.note_expiries(transactions, view).is_ok() && self.next_expiry > self.ran_at;

@@ -3,7 +3,7 @@
 //! A transaction runs inline, without locks, on the core that owns its keys, if they are in one
 //! shard, unlocked and in memory. Every other transaction uses two-phase locking (Eswaran et al., "The
 //! notions of consistency and predicate locks", 1976). If possible, each shard runs its own commands, as
-//! one of the transaction's [`lists`]. Otherwise it runs as a task:
+//! one of the transaction's `lists`. Otherwise it runs as a task:
 //!
 //! ```text
 //!   lock and copy, core by core -> run on the copies -> write and unlock -> reply

@@ -16,13 +16,13 @@ fn set_time(pair: &mut Pair, millis: u64) -> Now {
     now
 }
 
-/// Returns the reply to a transaction whose first list runs 10 ms before the other. `meanwhile` runs in between.
-fn reply_across_time(setup: &[&str], meanwhile: &[&str], lines: &[&str]) -> String {
+/// Returns the reply to a transaction whose first list runs `millis` before the other. `meanwhile` runs in between.
+fn reply_across(millis: u64, setup: &[&str], meanwhile: &[&str], lines: &[&str]) -> String {
     let mut pair = Pair::new(None);
     pair.send_all(setup);
     pair.run_until_idle();
     pair.exec(lines);
-    let now = set_time(&mut pair, 10);
+    let now = set_time(&mut pair, millis);
     meanwhile.iter().for_each(|line| pair.run_on_second(line));
     for id in (0..100).map(|it| it % 2) {
         pair.deliver_mail(1 - id);
@@ -63,20 +63,26 @@ fn command_that_combines_shards_runs_as_a_task() {
 #[test]
 fn keys_that_expire_together_are_seen_together() {
     let reply =
-        reply_across_time(&["SET a 1 PX 5", "SET b 1 PX 5"], &["GETDEL a"], &["GET a", "GET b"]);
+        reply_across(3, &["SET a 1 PX 2", "SET b 1 PX 2"], &["GETDEL a"], &["GET a", "GET b"]);
     assert_eq!(reply, "*2 $-1 $-1");
-    let setup = ["SET a 1", "HSET b f 1", "HPEXPIRE b 5 FIELDS 1 f"];
-    assert_eq!(reply_across_time(&setup, &["SET a 2"], &["GET a", "HGET b f"]), "*2 $1 2 $-1");
+    let setup = ["SET a 1", "HSET b f 1", "HPEXPIRE b 2 FIELDS 1 f"];
+    assert_eq!(reply_across(3, &setup, &["SET a 2"], &["GET a", "HGET b f"]), "*2 $1 2 $-1");
 }
 
 #[test]
 fn lists_have_one_time() {
     let lines = ["PEXPIRE a 100", "PEXPIRE b 100", "PEXPIRETIME a", "PEXPIRETIME b"];
-    let reply = reply_across_time(&["SET a 1", "SET b 1"], &[], &lines);
+    let reply = reply_across(3, &["SET a 1", "SET b 1"], &[], &lines);
     assert_eq!(reply, "*4 :1 :1 :1700000000100 :1700000000100");
 }
 
 #[test]
 fn key_never_gains_time_to_live() {
-    assert_eq!(reply_across_time(&[], &["SET a 1 PX 100"], &["PTTL a", "GET b"]), "*2 :100 $-1");
+    assert_eq!(reply_across(3, &[], &["SET a 1 PX 100"], &["PTTL a", "GET b"]), "*2 :100 $-1");
+}
+
+#[test]
+fn expiry_starts_after_a_long_wait() {
+    let reply = reply_across(700, &[], &[], &["SET b 1 PX 300", "INCR a", "PEXPIRETIME b"]);
+    assert_eq!(reply, "*3 +OK :1 :1700000001000");
 }
