@@ -39,7 +39,7 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
 #[ignore = "slow"]
 fn leadership_follows_a_failure_and_a_return() {
     const KEY_COUNT: usize = 300;
-    let mut cluster = Cluster::start_ready(3, &Spec::file().with_long_timeout());
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
     let mut client = cluster.members[0].connect();
     let for_counters = |command| (0..KEY_COUNT).map(move |it| format!("{command} counter:{it}"));
     client.pipeline(for_counters("INCR"));
@@ -50,6 +50,10 @@ fn leadership_follows_a_failure_and_a_return() {
 
     cluster.kill_and_detect(&[0]);
     wait_for("the others lead all slots", || {
+        assert!(
+            cluster.members[1..].iter_mut().all(Member::is_ready),
+            "a failover affects readiness"
+        );
         cluster.members[1..].iter_mut().map(led_count).sum::<u64>() == slot_count
     });
     cluster.members[0].start();

@@ -44,8 +44,6 @@ pub(super) struct Takeovers {
     candidates: Vec<Slot>,
     pause: Duration,
     due_at: Option<Instant>,
-    /// True once the slots that were pending at the start are done, or another member has failed.
-    has_started: bool,
     /// [`View::failed`] and [`View::reachable`] of the last view.
     failed: BTreeSet<NodeId>,
     reachable: BTreeSet<NodeId>,
@@ -91,15 +89,14 @@ impl<R: Request> Slots<R> {
         self.takeovers.pending.iter().count()
     }
 
-    /// Returns true while this core takes over the slots that it has led before its start.
-    pub const fn has_first_takeovers(&self) -> bool {
-        !self.takeovers.has_started && self.takeovers.due_at.is_some()
+    /// Returns true while a slot may be pending, in constant time.
+    pub const fn has_takeovers(&self) -> bool {
+        self.takeovers.due_at.is_some()
     }
 
     /// Checks all slots if a member has failed or returned. Takes time linear in the number of slots.
     pub(super) fn plan_takeovers(&mut self, now: Instant, view: &View) {
-        let Takeovers { failed, reachable, has_started, .. } = &mut self.takeovers;
-        *has_started |= !view.failed.is_disjoint(reachable);
+        let Takeovers { failed, reachable, .. } = &mut self.takeovers;
         // A lost link does not count, because the other replicas may still reach the leader.
         let has_changed = *failed != view.failed || !view.reachable.is_subset(reachable);
         failed.clone_from(&view.failed);
@@ -141,7 +138,6 @@ impl<R: Request> Slots<R> {
             }
         }
         takeovers.due_at = takeovers.pending.seek(Token::MIN).map(|_| now + delay);
-        takeovers.has_started |= takeovers.due_at.is_none();
         !due.is_empty()
     }
 }

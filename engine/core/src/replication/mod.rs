@@ -158,6 +158,8 @@ pub struct Replication {
     /// The time by which all nodes should know that this node has started. Set by the first message
     /// from a peer.
     announced_at: Option<Instant>,
+    /// True once [`Replication::awaits_takeovers`] has been false.
+    has_taken_over: bool,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
     waiting: flow::patience::Waiting,
@@ -232,6 +234,7 @@ impl Replication {
             is_draining: false,
             allows_direct_reads: false,
             announced_at: None,
+            has_taken_over: false,
             queued: VecDeque::new(),
             waiting: flow::patience::Waiting::default(),
             uncounted: flow::Uncounted::default(),
@@ -387,6 +390,7 @@ impl Replication {
         self.assert_drained();
         let has_started = !self.queued.is_empty();
         self.hosts.spent = 0;
+        self.has_taken_over = self.has_taken_over || !self.awaits_takeovers(now);
         self.slots.start_iteration(now, &mut self.coordinator);
         let has_expired = self.handle_timeouts(now, shards);
         let is_wait_over = self.waiting_deadline().is_some_and(|at| at <= now.at);

@@ -77,10 +77,18 @@ impl Replication {
         // Only its first comparisons show whether it is far behind.
         let is_checking = |at| {
             (now.at < at + super::ANNOUNCEMENT_DELAY && self.anti_entropy.has_first_comparisons())
-                || (now.at < at + TAKEOVER_WAIT_MAX && self.slots.has_first_takeovers())
+                || (!self.has_taken_over && self.awaits_takeovers(now))
         };
         self.announced_at.is_none_or(|at| now.at < at || is_checking(at))
             && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
+    }
+
+    /// Returns true until the slots that it has led before its start have leaders. Later takeovers, such as
+    /// those after the failure of another member, do not affect readiness.
+    pub(super) fn awaits_takeovers(&self, now: Now) -> bool {
+        self.announced_at.is_none_or(|at| {
+            now.at < at || (now.at < at + TAKEOVER_WAIT_MAX && self.slots.has_takeovers())
+        })
     }
 
     /// Returns true while this core fetches many writes that it has missed before it started.

@@ -75,7 +75,7 @@ fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
             None => Response::line(200, "ready"),
         }
     } else if health.reasons().is_empty() {
-        Response::unavailable("waiting for the other members to learn about this node")
+        Response::unavailable("announcing this node to the other members, and electing its leaders")
     } else {
         Response::unavailable(health.reasons().join("\n"))
     }

@@ -50,10 +50,10 @@ fn c8_restarted_leader_is_elected_without_a_request() {
     trio.members[0].host.has_merged = false;
     trio.wait(100, |_| true);
     assert_eq!(prepare_count(&trio), 0, "it catches up first");
-    assert!(trio.members[0].slots.has_first_takeovers());
+    assert!(trio.members[0].slots.has_takeovers());
     trio.members[0].host.has_merged = true;
     trio.wait(200, |_| true);
-    assert!(!trio.members[0].slots.has_first_takeovers());
+    assert!(!trio.members[0].slots.has_takeovers());
     assert_needs_no_election(&mut trio, 0);
 }
 
@@ -78,7 +78,6 @@ fn c8_candidate_waits_for_its_own_digest() {
 fn c8_successor_is_elected_without_a_request() {
     let mut trio = settled(Trio::led());
     set_failed(&mut trio, true);
-    assert!(!trio.members[1].slots.has_first_takeovers(), "it stays ready");
     trio.wait(100, without(0));
     assert_needs_no_election(&mut trio, 1);
 }
