@@ -173,12 +173,15 @@ fn upload_sends_only_what_the_store_lacks() {
     let holds_change =
         |path: &PathBuf| std::fs::read(path).unwrap().windows(7).any(|bytes| bytes == b"changed");
     let segments = std::fs::read_dir(segments).unwrap().map(|it| it.unwrap().path());
-    segments.filter(holds_change).for_each(|it| std::fs::remove_file(it).unwrap());
+    let lost: Vec<_> = segments.filter(holds_change).collect();
+    let lost_bytes: u64 = lost.iter().map(|it| it.metadata().unwrap().len()).sum();
+    lost.iter().for_each(|it| std::fs::remove_file(it).unwrap());
 
     remote.set_fault("");
     let node = remote.start_node();
     wait_for("retention", || remote.names() == ["auto-3"]);
-    assert!(node.metric(SENT_BYTES) < first / 2);
+    let sent = node.metric(SENT_BYTES);
+    assert!(sent < lost_bytes + first / 10, "{sent} for {lost_bytes}");
     remote.restore("latest", "third", &[]).assert_success();
     let restored = ServerProcess::on_disk(remote.path("third"), "--cores 1");
     let mut client = restored.connect();

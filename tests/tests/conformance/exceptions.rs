@@ -105,7 +105,7 @@ const EXCEPTIONS: &[Exception] = {
             Documented("`MEMORY USAGE` and `OBJECT FREQ` depend on the backend")),
         exception("gridkv|dump", REPLY, AnyNumbers, Undetermined),
         exception("dump", REPLY, Anything,
-            Documented("`DUMP` may choose another encoding.")).only_in(PEER),
+            Documented("`DUMP` may choose another encoding")).only_in(PEER),
         exception("xinfo|groups", REPLY, Anything, Documented("The `lag` of a consumer group is exact.")).only_in(PEER),
         exception("hexpire hexpireat", &[Aspect::State], AnyNumbers,
             Documented("Expiry times end in the year 10889.")).only_in(PEER),
