@@ -48,18 +48,18 @@ fn leadership_follows_a_failure_and_a_return() {
     let slot_count = slots.iter().map(integer::<u16>).collect::<BTreeSet<_>>().len() as u64;
     let led_count = |member: &mut Member| member.metric("gridkv_cluster_led_slots");
 
-    cluster.kill_and_detect(&[0]);
+    cluster.kill_and_detect(&[2]);
     wait_for("the others lead all slots", || {
         assert!(
-            cluster.members[1..].iter_mut().all(Member::is_ready),
+            cluster.members[..2].iter_mut().all(Member::is_ready),
             "a failover affects readiness"
         );
-        cluster.members[1..].iter_mut().map(led_count).sum::<u64>() == slot_count
+        cluster.members[..2].iter_mut().map(led_count).sum::<u64>() == slot_count
     });
-    cluster.members[0].start();
+    cluster.members[2].start();
     wait_for("the member leads its share again", || {
         let counts: Vec<_> = cluster.members.iter_mut().map(led_count).collect();
-        counts.iter().sum::<u64>() == slot_count && counts[0] > slot_count / 6
+        counts.iter().sum::<u64>() == slot_count && counts[2] > slot_count / 6
     });
     for member in &mut cluster.members {
         wait_for("the member is idle", || member.metric("gridkv_cluster_pending_takeovers") == 0);
