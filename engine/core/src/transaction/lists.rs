@@ -17,8 +17,8 @@
 //!
 //! - A list never waits. If it would have to, or has a failure that concerns other commands, all lists are
 //!   dropped, and the transaction starts over as a task.
-//! - All lists run at the time of the first, and within [`DELAY_MAX`] of it. No key or field that they read expires
-//!   before the last one runs, or has received its expiry since the first.
+//! - All lists run at the time of the first, and within [`DELAY_MAX`] of it if they may store it. No key or field
+//!   that they read expires before the last one runs, or has received its expiry since the first.
 //! - Replies and messages are in the order of the commands.
 
 use std::ops::Range;
@@ -45,6 +45,9 @@ use crate::types::hash::next_field_expiry;
 
 /// A transaction with more keys would exceed the time slice of its owners.
 const KEY_COUNT_MAX: usize = 4_096;
+
+/// The records of further keys would displace those of the first from the CPU cache.
+const PREFETCH_COUNT_MAX: usize = 512;
 
 /// The longest time from the first list to the last, during which the transaction may have waited for a lock.
 /// An expiry that it sets is this much earlier than that of a task.
@@ -226,10 +229,11 @@ impl Lists {
             }
             let now = *self.now.get_or_insert(own_now);
             self.ran_at = self.ran_at.max(own_now);
-            if self.ran_at > now + DELAY_MAX {
+            if self.ran_at > now + DELAY_MAX && self.may_store_time() {
                 return None;
             }
             view.store().shard.set_now(now);
+            self.prefetch(view);
             let is_current = (is_last && self.ran_at == now)
                 || self.note_expiries(transactions, view).is_ok() && self.next_expiry > self.ran_at;
             let own = is_current.then(|| view.collect_writes(|it| self.run_list(transactions, it)));
@@ -239,6 +243,17 @@ impl Lists {
             writes.append(&mut own);
         }
         Some(writes)
+    }
+
+    fn prefetch(&self, view: &mut View) {
+        let range = view.store().shard.range;
+        let own = self.keys.iter().map(|it| it.token).filter(|it| range.contains(*it));
+        view.prefetch(&own.take(PREFETCH_COUNT_MAX).collect::<SmallVec<[_; 16]>>());
+    }
+
+    /// Returns false if all commands are `MSET`, `MGET`, `DEL` or the like, which set no expiry.
+    fn may_store_time(&self) -> bool {
+        self.entries.iter().any(|it| matches!(it.action, Action::Request(_)))
     }
 
     /// Lowers `next_expiry` to that of the keys which the list of this shard reads.

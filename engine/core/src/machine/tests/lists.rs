@@ -86,3 +86,9 @@ fn expiry_starts_after_a_long_wait() {
     let reply = reply_across(700, &[], &[], &["SET b 1 PX 300", "INCR a", "PEXPIRETIME b"]);
     assert_eq!(reply, "*3 +OK :1 :1700000001000");
 }
+
+#[test]
+fn mset_stays_a_list_after_waiting() {
+    assert_eq!(reply_across(700, &[], &[], &["MSET a 1 b 2", "MGET b a"]), "*2 +OK *2 $1 2 $1 1");
+    assert_eq!(probe_count(RUNS_AS_LISTS), 1);
+}
