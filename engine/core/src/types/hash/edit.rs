@@ -276,7 +276,8 @@ pub(super) fn record_edits(
 ) {
     let [before, after] = [old, new].map(Fields::new);
     if old.first() != new.first()
-        || old.len().max(new.len()) > edits::OFFSET_MAX
+        // Between two edits, the value can have both the added and the removed fields.
+        || old.len() + new.len() > edits::OFFSET_MAX
         || before.is_wide
         || before.has_expired_field(now)
     {

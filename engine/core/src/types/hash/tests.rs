@@ -149,3 +149,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn recorded_edits_never_overflow_in_between() {
+    let entry = (vec![0; 40_000], None);
+    let [before, after] =
+        [b"a", b"b"].map(|name| encode(&[(name.to_vec(), entry.clone())].into(), None));
+    let edits = [edit(b"a", None), edit(b"b", Some(&entry))];
+    let mut log = gridkv_cluster::model::edits::Edits::default();
+    super::record_edits(&before, &after, &edits, WallTime::EPOCH, &mut log);
+    assert!(!log.has_base() || log.produce(&before, &after, &mut Vec::new()));
+}
