@@ -208,8 +208,8 @@ fn standalone_node_upholds_its_guarantees() {
         return;
     }
     let new = new_seeds().into_iter().flat_map(|(first, _)| (first..).take(50));
-    // Mutants 403 and 404 survive if these no longer produce their rare schedules.
-    let seeds = (0..STANDALONE_COUNT).chain([0x151, 0x430]).chain(new);
+    // Mutant 403 survives if this seed no longer produces its rare schedule. Mutant 404 needs a new one.
+    let seeds = (0..STANDALONE_COUNT).chain([0x5a2]).chain(new);
     let (report, count) = run_all(standalone::run, seeds);
     standalone::assert_coverage(&report, count);
     for seed in 0..5 {

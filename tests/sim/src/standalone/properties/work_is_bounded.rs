@@ -53,7 +53,8 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
         ("reads", 30 + 2 * key_count + sequential_count),
         ("lookups", 3 * key_count + 2 * sequential_count),
         ("iterations", core_count * (iteration_count + 12 * sequential_count)),
-        ("batches", 3 * core_count + 3 * sequential_count),
+        // Lists that turn out to need a task have visited and unlocked each core once more.
+        ("batches", (3 + 2) * core_count + 3 * sequential_count),
     ];
     for (((name, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
         let cost = (after - before) / client_count as u64;
