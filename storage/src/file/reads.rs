@@ -29,8 +29,8 @@ const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 /// with its buffer.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
-/// A read of several records has at most this size. Cloud volumes count a longer one as several.
-const SHARED_READ_BYTES_MAX: usize = 256 << 10;
+/// A read of several records has at most this size, so that some are verified while others are in flight.
+const SHARED_READ_BYTES_MAX: usize = 1 << 20;
 
 /// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
@@ -43,10 +43,11 @@ struct ReadBytes {
 
 impl ReadBytes {
     /// Copies a short record out of its blocks. Requests are charged only for the record, which may be
-    /// a hundredth of them. A reply must not keep the other records of a shared read alive either.
+    /// a hundredth of them. A reply must not keep the other records of a shared read alive either, but it
+    /// never refers to a page.
     fn without_padding(self, meta: &RecordMeta, is_shared: bool) -> Self {
         let len = record_bytes_max(meta.payload_bytes as usize);
-        if len >= BLOCK_BYTES && !is_shared {
+        if len >= BLOCK_BYTES && (meta.is_hidden || !is_shared) {
             return self;
         }
         let record = &self.bytes[self.start..self.bytes.len().min(self.start + len)];
