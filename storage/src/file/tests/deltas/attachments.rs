@@ -17,18 +17,24 @@ fn keys() -> [Vec<u8>; 3] {
 /// Gives the first `count` keys the value `page(number)`, in a batch with the versions from
 /// `100 * (number + 1)` on.
 fn edit(fx: &mut Fixture, count: usize, number: u16) {
-    let (keys, value, mut edits) = (keys(), page(number), Edits::default());
+    edit_keys(fx, &keys()[..count], number);
+}
+
+fn edit_keys(fx: &mut Fixture, keys: &[Vec<u8>], number: u16) {
+    let (value, mut edits) = (page(number), Edits::default());
     edits.start();
     edits.replace(1_000..1_002, &value[1_000..1_002]);
     let versions = (100 * (u64::from(number) + 1)..).map(contract::version);
-    let mutations = keys.iter().zip(versions).take(count);
-    let mutations: Vec<_> = mutations
+    let mutations: Vec<_> = keys
+        .iter()
+        .zip(versions)
         .map(|(key, version)| (contract::token_of(key), Mutation::new(key, Some(&value), version)))
         .collect();
     while fx.store.admit(&mutations, fx.now).is_err() {
         fx.tick();
     }
-    fx.store.apply_edited(&mutations, &vec![Some(&edits); count], Default::default(), fx.now);
+    let edits = vec![Some(&edits); keys.len()];
+    fx.store.apply_edited(&mutations, &edits, Default::default(), fx.now);
     fx.commit();
 }
 
@@ -132,19 +138,55 @@ fn snapshot_omits_attachments_after_its_cut() {
     assert!(found == [page(2), page(2), page(2)]);
 }
 
-#[test]
-fn damaged_attachment_fails_only_its_pages() {
-    let (mut fx, disk) = edited();
-    let (file, offset) = delta_locations(&mut fx)[3];
-    let other = hidden::key(DatabaseZero::Sharded.slot(KEY), b"other");
-    (0..2).for_each(|number| set(&mut fx.store, &other, &page(number), 500 + u64::from(number)));
+/// Returns the keys of each batch: all at first, and then some pages and their root.
+fn random_batches(seed: u64) -> Vec<Vec<Vec<u8>>> {
+    let (mut rng, slot) = (Rng::with_seed(seed), DatabaseZero::Sharded.slot(KEY));
+    let mut batch = |number| {
+        let pages = (0..8).filter(|_| number == 0 || rng.u8(..4) == 0);
+        pages.map(|it| hidden::key(slot, &[it])).chain([KEY.to_vec()]).collect()
+    };
+    (0..12).map(&mut batch).collect()
+}
+
+/// Writes the batches, damages the delta record with this index, and restarts. Also returns the number of
+/// its batch, or `None` if there is no such record.
+fn with_damaged_delta(batches: &[Vec<Vec<u8>>], index: usize) -> Option<(Fixture, usize)> {
+    let ((mut fx, disk), mut numbers) = (fixture(), Vec::new());
+    for (number, keys) in batches.iter().enumerate() {
+        edit_keys(&mut fx, keys, number.try_into().unwrap());
+        numbers.resize(delta_locations(&mut fx).len(), number);
+    }
+    let (file, offset) = *delta_locations(&mut fx).get(index)?;
     fx.roll();
-    set(&mut fx.store, b"later", b"", 600);
+    set(&mut fx.store, b"later", b"", 100_000);
     while fx.store.is_sealing(&file.name()) {
         fx.tick();
     }
     disk.flip_bit(file, offset + 20, 0);
-    let mut fx = fx.crash(&disk);
-    assert!(keys().iter().all(|key| matches!(fx.read(key), Err(ReadError::Damaged { .. }))));
-    assert!(fx.read(&other) == Ok(Some(page(1))));
+    Some((fx.crash(&disk), numbers[index]))
+}
+
+#[test]
+fn damaged_edit_costs_only_its_pages() {
+    for batches in (0..3).map(random_batches) {
+        let cases = (0..).map_while(|index| with_damaged_delta(&batches, index));
+        let mut count = 0;
+        for (mut fx, number) in cases {
+            let mut lost_count = 0;
+            for key in &batches[0] {
+                let last = batches.iter().rposition(|it| it.contains(key)).unwrap();
+                let found = fx.read(key);
+                if found != Ok(Some(page(last.try_into().unwrap()))) {
+                    assert!(batches[number].contains(key), "batch {number} has cost {key:?}");
+                    // A page that has lost only its last edit fails the check of its stamp instead.
+                    let is_outdated = key != KEY && number == last && found.is_ok();
+                    assert!(matches!(found, Err(ReadError::Damaged { .. })) || is_outdated);
+                    lost_count += 1;
+                }
+            }
+            assert!(lost_count > 0, "the damage in batch {number} has had no effect");
+            count += 1;
+        }
+        assert!(count >= batches.len() - 1);
+    }
 }
