@@ -112,6 +112,12 @@ impl Head {
         &self.bytes
     }
 
+    /// Returns true if [`Head::pending_version`] has a version for some token.
+    #[inline]
+    pub(super) fn has_records(&self) -> bool {
+        self.parts.is_some() || !self.index.is_empty()
+    }
+
     /// Returns the version that the open batch writes to `token` (L2), or [`Version::ZERO`]. Takes
     /// time logarithmic in the number of its records.
     #[inline]

@@ -112,7 +112,7 @@ pub struct Context<'a> {
 }
 
 /// The part of a slot's consensus state that affects plain requests for one key.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotStatus {
     /// What the replica knows about the leader.
     pub leadership: Leadership,

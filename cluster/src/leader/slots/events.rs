@@ -322,7 +322,7 @@ impl<R: Request> Slots<R> {
         }
     }
 
-    /// Prefetches what a new request needs to know about its slot.
+    /// Prefetches the state of a slot, for a request that goes to its leader.
     #[inline]
     pub fn prefetch_state(&self, slot: Slot) {
         self.get(slot).into_iter().for_each(R::prefetch);

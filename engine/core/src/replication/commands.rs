@@ -22,6 +22,7 @@ use super::traces::{SpanOutcome, SpanPart};
 use super::{CompletedRequest, Replication};
 use crate::KEY_BYTES_MAX;
 use crate::error::{self, Error};
+use crate::exec::Flag;
 use crate::exec::job::{Access, Job};
 use crate::exec::request::RequestHeader;
 use crate::reply_to::{PartOutcome, ReplyTo};
@@ -103,7 +104,12 @@ impl Replication {
         let request = self.pool.request(&self.account, reply_to, header, args);
         let request =
             ReplicatedRequest::Client { request, part: PartOutcome::Wait, out: self.pool.reply() };
-        self.slots.prefetch_state(header.token.slot());
+        let is_plain = header.command.access() == Access::Read || header.command.has(Flag::BlindWrite);
+        if is_plain && header.level != Level::Linearizable {
+            self.slots.prefetch_status(header.token.slot());
+        } else {
+            self.slots.prefetch_state(header.token.slot());
+        }
         let is_token_final = shards.was_rekeyed() && matches!(reply_to, ReplyTo::Client(_));
         self.enqueue(QueuedRequest { request, level: header.level, number: 0, is_token_final });
     }

@@ -117,6 +117,7 @@ impl Replication {
         for (request, mutation) in requests {
             tokens.push(replica_repair::request_token(shards.token_key(), request, mutation));
         }
+        tokens.iter().for_each(|token| self.slots.prefetch_status(token.slot()));
         shards.prefetch(&tokens);
         if let Some(view) = self.coordinator.view() {
             // These cache misses overlap here, but not between the requests.

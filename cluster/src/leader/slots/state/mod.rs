@@ -4,6 +4,7 @@
 mod answers;
 mod lanes;
 mod retired;
+mod status;
 mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,8 +31,7 @@ use crate::leader::route::Contest;
 use crate::leader::{Ballot, Head, Hint, Instance, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::archive::Packed;
 use crate::model::token::slot_set::SlotSet;
-use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
-use crate::wire::message::Leadership;
+use crate::quorum::{Coordinator, OpError, OpId, Round};
 use crate::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 
 /// Further messages for a slot that waits for the disk are dropped, as if they were lost.
@@ -162,7 +162,7 @@ pub(super) struct SlotState<R: Request> {
     pub(super) accepted_at: Instant,
     /// When this replica last noticed that it had missed a batch.
     pub(super) lagged_at: Instant,
-    /// See [`SlotStatus::absence_confirmed_at`].
+    /// See [`crate::quorum::SlotStatus::absence_confirmed_at`].
     pub(super) absence_confirmed_at: WallTime,
     /// True if the head differs from its copy in the write-ahead log.
     pub(super) is_dirty: bool,
@@ -662,38 +662,5 @@ impl<R: Request> Slots<R> {
             self.renewals.front().map(|it| it.due_at),
         ];
         deadlines.into_iter().flatten().chain(self.avoided.values().copied()).min()
-    }
-
-    /// Returns what a plain request for `token` must know about its slot.
-    #[inline]
-    pub fn status(&self, view: &View, token: Token) -> SlotStatus {
-        let Some(state @ SlotState { head, leader, work, sharing, .. }) = self.get(token.slot())
-        else {
-            return SlotStatus::default();
-        };
-        let term = head.promised;
-        let leadership = if term.counter == 0 {
-            Leadership::None
-        } else if term.epoch != view.slot_epoch(token) {
-            Leadership::Outdated
-        } else if leader.as_ref().is_some_and(|it| it.is_serving && it.term == term) {
-            Leadership::Serving(term.counter, term.leader.0)
-        } else {
-            Leadership::Promised(term.counter, term.leader.0)
-        };
-        let is_reserved = work.as_ref().is_some_and(|it| {
-            it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::has_restarted)
-        });
-        let attached = sharing.used_by.and(sharing.attached);
-        let shared = attached.and_then(|it| self.get(Instance::shared(it.cohort)));
-        let shared = shared.filter(|it| sharing.used_by == Some(it.head.accepted().sequence));
-        let shared = shared.map_or(Version::ZERO, |it| it.head.pending_version(token));
-        SlotStatus {
-            leadership,
-            pending: head.pending_version(token).max(shared),
-            is_reserved,
-            snapshot_cut: self.snapshot_cut,
-            absence_confirmed_at: state.absence_confirmed_at,
-        }
     }
 }

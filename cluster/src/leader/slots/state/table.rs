@@ -3,8 +3,9 @@
 //! # Invariants
 //!
 //! - A state changes only through [`Table::entry`], whose borrow ends before the next call. So only
-//!   the entry that was returned last can differ from what `others` has counted.
+//!   the entry that was returned last can differ from what `others` has counted, and from its summary.
 
+use super::status::Summary;
 use super::{Request, SlotState};
 use crate::Slot;
 use crate::leader::Instance;
@@ -24,6 +25,8 @@ pub(super) struct Usage {
 pub(in crate::leader::slots) struct Table<R: Request> {
     /// Indexed by [`position`]. Empty until a slot is first used.
     entries: Vec<Entry<R>>,
+    /// Indexed by slot number. As long as the part of `entries` that has no cohorts.
+    summaries: Vec<Summary>,
     /// The position of the entry that was returned last.
     last: usize,
     /// The memory of all other states.
@@ -32,7 +35,7 @@ pub(in crate::leader::slots) struct Table<R: Request> {
 
 impl<R: Request> Table<R> {
     pub(super) fn new() -> Self {
-        Self { entries: Vec::new(), last: 0, others: Usage::default() }
+        Self { entries: Vec::new(), summaries: Vec::new(), last: 0, others: Usage::default() }
     }
 
     #[inline]
@@ -44,15 +47,27 @@ impl<R: Request> Table<R> {
     pub(super) fn entry(&mut self, instance: Instance) -> &mut Entry<R> {
         if self.entries.is_empty() {
             self.entries.resize_with(2 * usize::from(SLOT_COUNT), || None);
+            self.summaries.resize(usize::from(SLOT_COUNT), Summary::default());
         }
         let position = position(instance);
         if position != self.last {
             let (all, next) = (self.states_usage(), self.usage_at(position));
             self.others.state_bytes = all.state_bytes - next.state_bytes;
             self.others.batch_bytes = all.batch_bytes - next.batch_bytes;
+            if let Some(summary) = self.summaries.get_mut(self.last) {
+                let state = self.entries[self.last].as_deref();
+                *summary = state.map_or_else(Summary::default, SlotState::summary);
+            }
             self.last = position;
         }
         &mut self.entries[position]
+    }
+
+    /// Returns the summary of a slot, unless it may be outdated.
+    #[inline]
+    pub(super) fn summary(&self, slot: Slot) -> Option<&Summary> {
+        let position = position(slot.into());
+        self.summaries.get(position).filter(|_| position != self.last)
     }
 
     /// Returns the instances that have a state.
@@ -63,7 +78,7 @@ impl<R: Request> Table<R> {
 
     /// Returns the memory of the table and its states in bytes, in constant time.
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of_val(&self.entries[..]) + self.states_usage().state_bytes
+        size_of_val(&self.entries[..]) + size_of_val(&self.summaries[..]) + self.states_usage().state_bytes
     }
 
     /// Returns the memory of all states, in constant time.

@@ -156,8 +156,9 @@ fn memory_follows_the_states() {
     let assert_exact = |trio: &Trio| {
         for slots in trio.members.iter().map(|it| &it.slots) {
             let states = slots.table.instances().map(|it| slots.get(it).unwrap().memory_bytes());
-            let pointers = 2 * Slot::all().count() * size_of::<usize>();
-            assert_eq!(slots.memory_bytes(), pointers + states.sum::<usize>());
+            // Each slot has two pointers and a summary.
+            let table_bytes = Slot::all().count() * (2 * size_of::<usize>() + 16);
+            assert_eq!(slots.memory_bytes(), table_bytes + states.sum::<usize>());
         }
     };
     assert_eq!(Trio::sharing().members[0].slots.memory_bytes(), 0);
