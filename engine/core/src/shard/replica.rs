@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::leader::Changes;
 use gridkv_cluster::model::archive::Packed;
@@ -19,6 +20,10 @@ use crate::wait::ShardTicket;
 
 /// Maximum number of records that one merge waits for concurrently.
 const MERGE_WAIT_COUNT_MAX: usize = 256;
+/// The number of records that are prefetched together.
+const PREFETCH_COUNT: usize = 16;
+/// The records of further rounds would displace those of the first from the CPU cache.
+const PREFETCH_ROUND_COUNT_MAX: usize = 32;
 /// A larger buffer for heads is not reused.
 const HEAD_BYTES_KEPT: usize = 4 << 20;
 
@@ -166,6 +171,15 @@ impl Shard {
         self.replica.waiting_bytes()
     }
 
+    /// Prefetches the memory that the writes of several records will need.
+    #[inline]
+    fn prefetch_records(&self, records: &[(Token, Mutation<'_>)]) {
+        let chunks = records.chunks(PREFETCH_COUNT).take(PREFETCH_ROUND_COUNT_MAX);
+        for chunk in chunks.filter(|it| it.len() > 1) {
+            self.prefetch(&chunk.iter().map(|it| it.0).collect::<ArrayVec<_, PREFETCH_COUNT>>());
+        }
+    }
+
     pub(super) fn refresh_appended(&mut self) {
         if self.has_log {
             self.appended = self.replica.store().appended();
@@ -234,6 +248,7 @@ impl Store {
         records: &[(Token, Mutation<'_>)],
         role: Role,
     ) -> Result<(), RecordError> {
+        self.shard.prefetch_records(records);
         self.admit_to_store(records, role).map_err(|error| self.on_replica_error(error))
     }
 
@@ -261,8 +276,15 @@ impl Store {
         horizon: Version,
         reserve: Reserve,
     ) -> Result<(), RecordError> {
-        let mut result = Ok(());
-        for (token, record) in records.filter(|(_, record)| record.version > horizon) {
+        let mut records = records.filter(|(_, record)| record.version > horizon);
+        let (mut next, mut result) = (ArrayVec::<_, PREFETCH_COUNT>::new().into_iter(), Ok(()));
+        loop {
+            if next.len() == 0 {
+                let chunk: ArrayVec<_, _> = records.by_ref().take(PREFETCH_COUNT).collect();
+                self.shard.prefetch_records(&chunk);
+                next = chunk.into_iter();
+            }
+            let Some((token, record)) = next.next() else { break };
             if let Err(error) = self.shard.replica.merge(token, &record, self.shard.now, reserve) {
                 result = Err(self.on_replica_error(error));
                 if result != Err(RecordError::Busy)
