@@ -69,6 +69,8 @@ const ARGUMENT_BYTES: usize = 64;
 
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
 const BATCH_COUNT_MAX: usize = 32;
+/// A longer request ends its batch. It often has to wait, and those behind it would be parsed again.
+const BATCHED_ARGUMENTS_MAX: usize = 16;
 
 /// Number of keys, and bytes of keys and values, that a command handles before it yields.
 const STEP_KEYS_MAX: usize = 256;
@@ -459,7 +461,7 @@ impl<H: Host> Session<H> {
                         parsed.token =
                             self.token_of(host, arguments.get(command.keys.first, request));
                         tokens.push(parsed.token);
-                        if arguments.len() > STEP_KEYS_MAX {
+                        if arguments.len() > BATCHED_ARGUMENTS_MAX {
                             break ParseEnd::BatchFull;
                         }
                     }
