@@ -224,6 +224,8 @@ pub enum Flag {
     CallsFunction,
     /// It adds or removes function libraries.
     ChangesFunctions,
+    /// Uses only the first of its keys for which it would not reply with null.
+    PopsFirst,
     /// It removes scripts from the cache.
     FlushesScripts,
     /// It decides whether the client caches the reply to the next request.

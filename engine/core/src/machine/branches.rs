@@ -275,7 +275,7 @@ impl Core {
     }
 
     /// Handles a running transaction that needs further records of this core, or returns to its
-    /// task. It holds locks in no particular order, so it must not wait for another transaction.
+    /// task or list. It holds locks in no particular order, so it must not wait for another transaction.
     pub(super) fn on_late_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.take_tokens(self.id, &self.shards));
         // A flush locks no keys, and may have been applied on the core where the transaction started.
@@ -286,7 +286,8 @@ impl Core {
                 || (self.locks.is_admission_closed()
                     && self.branches.by_id.values().any(|it| is_flush(it)))
         };
-        if !execution.is_exclusive && is_blocked() {
+        // Lists are admitted on all their cores, so no flush has started there.
+        if !execution.is_exclusive && !execution.has_lists() && is_blocked() {
             return self.restart(execution);
         }
         let own = execution.participant(self.id).branch;

@@ -10,6 +10,12 @@
 //!   write, unlock      <--Commit-------+
 //! ```
 //!
+//! The time of the transaction is that at which it has its last lock. An earlier list that reads the clock is
+//! *postponed*: its core keeps only the locks, and is visited again.
+//!
+//! A pop from several keys, if it is alone, runs for each shard's keys until one has an element. Only the result
+//! of the first such key is kept.
+//!
 //! Dragonfly divides its transactions in the same way, after Ren et al., "Lightweight Locking for Main Memory
 //! Database Systems" (VLDB 2013).
 //!
@@ -17,12 +23,11 @@
 //!
 //! - A list never waits. If it would have to, or has a failure that concerns other commands, all lists are
 //!   dropped, and the transaction starts over as a task.
-//! - All lists run at the time of the first, and within [`DELAY_MAX`] of it if they may store it. No key or field
-//!   that they read expires before the last one runs, or has received its expiry since the first.
+//! - Each list has the result that it would have at the time of the transaction. Expiry takes no locks, so no key
+//!   or field that a list reads may expire between its lock and the last visit.
 //! - Replies and messages are in the order of the commands.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use gridkv_cluster::{Token, ValueType, WallTime};
 use gridkv_storage::Lookup;
@@ -32,14 +37,14 @@ use crate::error::Result;
 use crate::exec::requests::run_grouped;
 use crate::exec::scope::{Reach, TxnScope, run_part};
 use crate::exec::transaction::{Args, Replies, Transaction};
-use crate::exec::{Flag, KeyOp, Run};
+use crate::exec::{Flag, KeyOp, KeySearch, Run};
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::resp::Reply;
 use crate::shard::sequencer::ShardIds;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::view::write_set::{KeyWrite, SMALL_TRANSACTION_BYTES};
-use crate::shard::{Key, Shards, View};
+use crate::shard::{Key, Shard, Shards, View};
 use crate::transaction::execution::Group;
 use crate::types::hash::next_field_expiry;
 
@@ -49,9 +54,14 @@ const KEY_COUNT_MAX: usize = 4_096;
 /// The records of further keys would displace those of the first from the CPU cache.
 const PREFETCH_COUNT_MAX: usize = 512;
 
-/// The longest time from the first list to the last, during which the transaction may have waited for a lock.
-/// An expiry that it sets is this much earlier than that of a task.
-const DELAY_MAX: Duration = Duration::from_millis(4);
+/// The reason why the lists of a core have no result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// They read the clock, and must run again once all keys are locked.
+    NeedsTime,
+    /// The transaction must start over as a task.
+    NeedsTask,
+}
 
 /// What one entry of a list does.
 #[derive(Clone, Copy)]
@@ -62,6 +72,8 @@ enum Action {
     Request(usize),
     /// Runs that request for one of its keys.
     Key(usize),
+    /// Runs the only request, which [pops](Flag::PopsFirst), as if it had no other key.
+    Pop,
 }
 
 /// An entry of a list, and its result.
@@ -74,7 +86,7 @@ struct Entry {
     keys: Range<usize>,
     reply: Range<usize>,
     published: Range<usize>,
-    /// True if its key counts for the reply of `DEL`, `EXISTS` or the like.
+    /// True if its key counts for the reply of `DEL`, `EXISTS` or the like, or ends the search of a pop.
     is_counted: bool,
 }
 
@@ -95,10 +107,11 @@ pub(crate) struct Lists {
     published: Vec<u8>,
     /// The size of the values that the lists have written.
     written_bytes: usize,
-    /// The time of the first list, and the latest time at which one has run.
-    now: Option<WallTime>,
-    ran_at: WallTime,
-    /// The first time after `now` at which something expires that a list has read.
+    /// The time of the transaction, once it has all its locks.
+    locked_at: Option<WallTime>,
+    /// The latest time at which a core was visited.
+    visited_at: WallTime,
+    /// The earliest expiry of what the lists read on the cores that were locked before the last one.
     next_expiry: WallTime,
 }
 
@@ -119,17 +132,22 @@ impl Lists {
             replies: Vec::new(),
             published: Vec::new(),
             written_bytes: 0,
-            now: None,
-            ran_at: WallTime::EPOCH,
+            locked_at: None,
+            visited_at: WallTime::EPOCH,
             next_expiry: WallTime::MAX,
         };
+        let is_alone = count == 1 && transactions.iter().all(|it| it.watches.is_empty());
         for (number, transaction) in transactions.iter().enumerate() {
             for (index, watch) in transaction.watches.iter().enumerate() {
                 let key = (0, &watch.key[..]);
                 lists.add(number, Action::Watch(index), Usage::Version, [key], shards)?;
             }
             for index in 0..transaction.attempted_count() {
-                lists.add_request(number, transaction, index, shards)?;
+                if is_alone && transaction.reply(0).is_none() && transaction.command(0).has(Flag::PopsFirst) {
+                    lists.add_pops(number, transaction, shards)?;
+                } else {
+                    lists.add_request(number, transaction, index, shards)?;
+                }
             }
         }
         let &[first, _, ..] = &lists.shards[..] else { return None };
@@ -164,6 +182,19 @@ impl Lists {
             }
             _ => None,
         }
+    }
+
+    fn add_pops(&mut self, number: usize, transaction: &Transaction, shards: &Shards) -> Option<()> {
+        let (command, args) = (transaction.command(0), transaction.args(0));
+        let positions: SmallVec<[_; 8]> = command.key_positions(&args).collect();
+        // A key count that exceeds the arguments is an error, which would be lost with the other keys.
+        let is_counted = matches!(command.keys.search, KeySearch::Counted(_));
+        if is_counted && positions.last() == Some(&(args.len() - 1)) {
+            return None;
+        }
+        let usage = command.usage(args.len());
+        let mut keys = positions.into_iter().map(|at| (at, args[at]));
+        keys.try_for_each(|key| self.add(number, Action::Pop, usage, [key], shards))
     }
 
     /// Adds an entry, unless its keys are in several shards. Each key comes with its position.
@@ -213,36 +244,49 @@ impl Lists {
         self.replies.len() + self.published.len() + self.written_bytes
     }
 
+    pub(super) const fn has_all_locks(&self) -> bool {
+        self.locked_at.is_some()
+    }
+
     /// Runs the lists of this core, whose keys are locked, and returns their writes. `is_last` is true if
-    /// no other core follows. After `None`, the transactions need a task.
+    /// all other cores have been visited.
     pub(super) fn run(
         &mut self,
         transactions: &Group,
         shards: &mut Shards,
         is_last: bool,
-    ) -> Option<Vec<KeyWrite>> {
-        let mut writes = Vec::new();
+    ) -> Result<Vec<KeyWrite>, Obstacle> {
+        self.visited_at = shards.iter().map(Shard::now).fold(self.visited_at, WallTime::max);
+        self.locked_at = self.locked_at.or(is_last.then_some(self.visited_at));
+        for view in shards.views() {
+            self.prefetch(view);
+            if !self.has_all_locks() {
+                self.note_expiries(transactions, view).ok_or(Obstacle::NeedsTask)?;
+            }
+        }
+        if self.next_expiry <= self.visited_at {
+            return Err(Obstacle::NeedsTask);
+        }
+        let (now, mut writes) = (self.locked_at.unwrap_or(self.visited_at), Vec::new());
         for view in shards.views() {
             let (shard, own_now) = (view.store().shard.index(), view.now());
             if !self.shards.contains(&shard) {
                 continue;
             }
-            let now = *self.now.get_or_insert(own_now);
-            self.ran_at = self.ran_at.max(own_now);
-            if self.ran_at > now + DELAY_MAX && self.may_store_time() {
-                return None;
-            }
             view.store().shard.set_now(now);
-            self.prefetch(view);
-            let is_current = (is_last && self.ran_at == now)
-                || self.note_expiries(transactions, view).is_ok() && self.next_expiry > self.ran_at;
-            let own = is_current.then(|| view.collect_writes(|it| self.run_list(transactions, it)));
+            view.has_read_clock.set(false);
+            let own = view.collect_writes(|it| self.run_list(transactions, it));
             view.store().shard.set_now(own_now);
-            let mut own = own.flatten()?;
-            self.written_bytes += own.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
-            writes.append(&mut own);
+            let is_early = self.is_early(view);
+            writes.append(&mut own.ok_or(if is_early { Obstacle::NeedsTime } else { Obstacle::NeedsTask })?);
         }
-        Some(writes)
+        self.written_bytes += writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
+        Ok(writes)
+    }
+
+    /// Returns true if the running list has read the clock before the time of the transaction is known.
+    fn is_early(&self, view: &View) -> bool {
+        view.has_read_clock.get() && !self.has_all_locks()
     }
 
     fn prefetch(&self, view: &mut View) {
@@ -251,13 +295,9 @@ impl Lists {
         view.prefetch(&own.take(PREFETCH_COUNT_MAX).collect::<SmallVec<[_; 16]>>());
     }
 
-    /// Returns false if all commands are `MSET`, `MGET`, `DEL` or the like, which set no expiry.
-    fn may_store_time(&self) -> bool {
-        self.entries.iter().any(|it| matches!(it.action, Action::Request(_)))
-    }
-
-    /// Lowers `next_expiry` to that of the keys which the list of this shard reads.
-    fn note_expiries(&mut self, transactions: &Group, view: &mut View) -> Result<()> {
+    /// Lowers `next_expiry` to that of the keys which the list of this shard reads. Returns `None` if that
+    /// takes a read from disk.
+    fn note_expiries(&mut self, transactions: &Group, view: &mut View) -> Option<()> {
         let shard = view.store().shard.index();
         for entry in self.entries.iter().filter(|it| it.shard == shard) {
             let keys = &self.keys[entry.keys.clone()];
@@ -266,7 +306,7 @@ impl Lists {
                 self.next_expiry = self.next_expiry.min(next_expiry(view, key)?);
             }
         }
-        Ok(())
+        Some(())
     }
 
     /// Runs the list of this shard on its open write set.
@@ -282,10 +322,16 @@ impl Lists {
             let result = self.run_entry(index, transactions, view);
             view.slice.end();
             result?;
-            if view.budget().spent().saturating_sub(spent) > view.slice.step_work
+            let entry = &self.entries[index];
+            let has_popped = matches!(entry.action, Action::Pop) && entry.is_counted;
+            if self.is_early(view)
+                || view.budget().spent().saturating_sub(spent) > view.slice.step_work
                 || self.result_bytes() + view.write_set_bytes() > bytes_max
             {
                 return None;
+            }
+            if has_popped {
+                break;
             }
         }
         Some(())
@@ -304,11 +350,11 @@ impl Lists {
                 is_unchanged.ok()?.then_some(())?;
             }
             Action::Request(index) => {
-                let (command, args) = (transaction.command(index), transaction.args(index));
-                let started_at =
-                    (!command.has(Flag::Fast)).then(|| scope.budget().clock().monotonic());
-                run_grouped(command, &args, scope, transaction.grouping(), protocol, out).ok()?;
-                started_at.into_iter().for_each(|at| scope.budget().add_since(at));
+                run_timed(transaction, index, &transaction.args(index), scope, out)?;
+            }
+            Action::Pop => {
+                run_timed(transaction, 0, &with_one_key(transaction, keys[0].bytes), scope, out)?;
+                entry.is_counted = !matches!(&out[start..], b"*-1\r\n" | b"_\r\n");
             }
             Action::Key(index) => {
                 let command = transaction.command(index);
@@ -326,6 +372,16 @@ impl Lists {
         self.published.append(&mut scope.published);
         scope.abort_reason.is_none().then_some(())?;
         view.charge_since(spent).ok()
+    }
+
+    /// Keeps only the result of the key that a pop uses, once all lists have run. Returns the shard of that
+    /// key, or `None` for other transactions.
+    pub(super) fn choose_pop(&mut self) -> Option<u16> {
+        matches!(self.entries[0].action, Action::Pop).then_some(())?;
+        // An entry that has not run follows one that counts.
+        let chosen = self.entries.iter().position(|it| it.is_counted).unwrap_or(0);
+        self.entries = vec![Entry { action: Action::Request(0), ..self.entries.swap_remove(chosen) }];
+        Some(self.entries[0].shard)
     }
 
     /// Returns the replies of each transaction, once all lists have run.
@@ -381,32 +437,57 @@ impl Lists {
 
 impl Entry {
     fn key<'t>(&self, transaction: &'t Transaction, listed: &ListedKey) -> Key<'t> {
+        let argument = |index| {
+            transaction.args_from(index, listed.position).next().expect("the key was listed")
+        };
         let bytes = match self.action {
             Action::Watch(index) => &transaction.watches[index].key,
-            Action::Request(index) | Action::Key(index) => {
-                transaction.args_from(index, listed.position).next().expect("the key was listed")
-            }
+            Action::Request(index) | Action::Key(index) => argument(index),
+            Action::Pop => argument(0),
         };
         Key { bytes, token: listed.token }
     }
 }
 
-/// Returns until when a key appears the same as at the time of the lists: until it or one of its fields
-/// expires. Does not load a record from disk, whose fields the list then cannot read either.
-fn next_expiry(view: &mut View, key: Key<'_>) -> Result<WallTime> {
-    let (now, store) = (view.now(), view.store());
-    let (expires_at, may_have_fields, written_at) =
-        match store.shard.replica.store().peek(key.token, key.bytes, now) {
-            Lookup::Found(it) => {
-                (it.expires_at, it.value_type != ValueType::String, it.version.timestamp.wall())
-            }
-            Lookup::OnDisk => (store.known_expiry(key), false, now),
-            Lookup::Absent | Lookup::Unknown => (None, false, now),
-        };
-    let field_expires_at = if may_have_fields { next_field_expiry(view, key)? } else { None };
-    Ok(match expires_at.into_iter().chain(field_expires_at).min() {
-        // The key would have more time to live than it was given.
-        Some(_) if written_at > now => now,
-        at => at.unwrap_or(WallTime::MAX),
-    })
+/// Runs the request with this index on `args`, and accounts for its time.
+fn run_timed(
+    transaction: &Transaction,
+    index: usize,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    out: &mut Vec<u8>,
+) -> Option<()> {
+    let command = transaction.command(index);
+    let started_at = (!command.has(Flag::Fast)).then(|| scope.budget().clock().monotonic());
+    run_grouped(command, args, scope, transaction.grouping(), transaction.protocol, out).ok()?;
+    started_at.into_iter().for_each(|at| scope.budget().add_since(at));
+    Some(())
+}
+
+/// Returns the arguments of a pop, with `key` in the place of all its keys.
+fn with_one_key<'t>(transaction: &'t Transaction, key: &'t [u8]) -> Args<'t> {
+    let (command, mut args) = (transaction.command(0), transaction.args(0));
+    let mut positions = command.key_positions(&args);
+    let first = positions.next().expect("a pop has a key");
+    args.drain(first + 1..=positions.last().unwrap_or(first));
+    args[first] = key;
+    if let KeySearch::Counted(at) = command.keys.search {
+        args[at] = b"1";
+    }
+    args
+}
+
+/// Returns when a key or one of its fields expires, or `None` if that takes a read from disk. The fields of
+/// a record on disk do not count, because a list cannot read them either.
+fn next_expiry(view: &mut View, key: Key<'_>) -> Option<WallTime> {
+    let now = view.now_for_expiry();
+    let store = view.store().shard.replica.store();
+    let (expires_at, may_have_fields) = match store.peek(key.token, key.bytes, now) {
+        Lookup::Found(record) => (record.expires_at, record.value_type != ValueType::String),
+        Lookup::OnDisk => (store.expiry_on_disk(key.token, key.bytes)?, false),
+        Lookup::Absent => (None, false),
+        Lookup::Unknown => return None,
+    };
+    let field_expires_at = if may_have_fields { next_field_expiry(view, key).ok()? } else { None };
+    Some(expires_at.into_iter().chain(field_expires_at).min().unwrap_or(WallTime::MAX))
 }

@@ -144,7 +144,7 @@ pub(crate) fn set_expiry(
     key: Key<'_>,
     expires_at: Option<WallTime>,
 ) -> Result<bool, Halt> {
-    if expires_at.is_some_and(|time| time <= view.now()) {
+    if expires_at.is_some_and(|time| time <= view.now_for_expiry()) {
         return view.remove(key);
     }
     let Some(Record { value, value_type, version, .. }) = view.peek(key)? else { return Ok(false) };

@@ -103,6 +103,8 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "probe: a task drops its values",
         "probe: a transaction runs as lists",
         "probe: a list needs a task",
+        "probe: a list is postponed",
+        "probe: a pop runs as lists",
         "probe: a vote is withdrawn for a lock",
         "probe: a transaction votes in order",
         "probe: a transaction waits for disk space",
@@ -120,7 +122,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "pub/sub: subscribers MissedMessages",
     ];
     let errors = ["errors: DISKFULL", "errors: MISCONF", "errors: UNKNOWN"];
-    let checks = ["isolation", "lists", "order", "renames", "scans", "snapshots"];
+    let checks = ["expiries", "isolation", "lists", "order", "renames", "scans", "snapshots"];
     let checks = checks.map(|property| format!("checked: {property}"));
     for name in events.into_iter().chain(errors).chain(checks.iter().map(String::as_str)) {
         assert!(report.get(name) >= seed_count / 100, "too few {name}:\n{report}");

@@ -125,6 +125,7 @@ pub(super) async fn run_client(client: Connection) {
                 client.complete_write(number, &client.exec(&[line]).await);
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
+            91..97 if options.has_expiry => client.renew_expiries().await,
             80..83 | 100..104 => client.use_ballast().await,
             104..110 => client.use_collection().await,
             83..91 => client.use_lists().await,
@@ -229,6 +230,19 @@ impl Connection {
         let appends = line_per_key(keys, |key| format!("APPEND {key} {number},"));
         let lines = [appends, line_per_key(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
         self.complete_write(number, &self.exec(&lines).await);
+    }
+
+    /// Gives keys a new expiry, which must be no earlier than the one that it replaces.
+    async fn renew_expiries(&self) {
+        let keys = [(); 2].map(|()| format!("renewed-{}", self.random(4)));
+        let renew = |key| ["PEXPIRETIME @", "PSETEX @ 1000000000 v", "PEXPIRETIME @"].map(|it| it.replace('@', key));
+        let lines: Vec<_> = keys.iter().map(String::as_str).flat_map(renew).collect();
+        if let Value::Array(replies) = self.exec(&lines).await
+            && let [Value::Integer(a), Value::Simple(_), Value::Integer(new_a), Value::Integer(b), Value::Simple(_), Value::Integer(new_b)] = replies[..]
+        {
+            assert!(new_a == new_b && new_a >= a.max(b), "an expiry counts from the wrong time: {replies:?}");
+            self.node().report.count("checked: expiries");
+        }
     }
 
     /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the
@@ -362,6 +376,9 @@ impl Connection {
         let reads = [a, b].map(|key| format!("LRANGE {key} 0 -1"));
         let lines = [push, format!("LTRIM {a} 0 7"), change, reads[1].clone()];
         let mut replies = vec![self.exec(&lines).await];
+        if self.random(2) == 0 {
+            replies.push(self.request(&format!("LMPOP 2 {b} {a} RIGHT")).await);
+        }
         replies.extend(self.pipeline(&reads).await);
         let damaged = Value::Error(Failure::from(Error::Corrupt).to_string().into());
         for reply in replies {

@@ -75,7 +75,7 @@ pub(crate) fn blocking_pop<const END: bool>(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    parse_timeout(args[args.len() - 1], scope.now())?;
+    validate_timeout(scope, args[args.len() - 1])?;
     pop_any(scope, &args[1..args.len() - 1], direction(END), None, reply)
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn blocking_pop_many(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (keys, end, count) = parse_multi_pop(&args[2..], ENDS)?;
-    parse_timeout(args[1], scope.now())?;
+    validate_timeout(scope, args[1])?;
     pop_any(scope, keys, end, Some(count), reply)
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn move_element(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (from, to) = (parse_end(args[3], ENDS)?, parse_end(args[4], ENDS)?);
-    args.get(5).map(|timeout| parse_timeout(timeout, scope.now())).transpose()?;
+    args.get(5).map(|timeout| validate_timeout(scope, timeout)).transpose()?;
     scope.atomically(|scope| {
         let (view, source) = locate(scope, args[1]);
         let element = List::read(view, source, |list| {

@@ -229,6 +229,11 @@ fn locate<'s, 'k>(scope: &'s mut TxnScope<'_>, key: &'k [u8]) -> (&'s mut View, 
     (&mut *scope.view, key)
 }
 
+/// Fails if the timeout of a blocking command is invalid. Its session does the waiting.
+fn validate_timeout(scope: &TxnScope<'_>, timeout: &[u8]) -> Result {
+    parse_timeout(timeout, scope.view.now_for_expiry()).map(drop)
+}
+
 /// Calls `pop` for each key until it writes a reply. Replies with null if it never does.
 fn pop_first(
     scope: &mut TxnScope<'_>,

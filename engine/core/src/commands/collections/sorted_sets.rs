@@ -216,7 +216,7 @@ pub(crate) fn blocking_pop<const END: bool>(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    parse_timeout(args[args.len() - 1], scope.now())?;
+    validate_timeout(scope, args[args.len() - 1])?;
     pop_any(scope, &args[1..args.len() - 1], direction(END), None, reply)
 }
 
@@ -233,7 +233,7 @@ pub(crate) fn blocking_pop_many(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (keys, end, count) = parse_multi_pop(&args[2..], ENDS)?;
-    parse_timeout(args[1], scope.now())?;
+    validate_timeout(scope, args[1])?;
     pop_any(scope, keys, end, Some(count), reply)
 }
 

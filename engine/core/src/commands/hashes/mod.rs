@@ -41,7 +41,7 @@ fn reply_with_fields(
     selection: Selection<'_>,
     reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime, Option<Summary>) -> Result,
 ) -> Result {
-    let (now, start_len) = (call.view.now(), call.reply.buffer().len());
+    let (now, start_len) = (call.view.now_for_expiry(), call.reply.buffer().len());
     let result = read_hash(call.view, call.key, selection, |fields, summary| {
         reply(&mut call.reply, fields, now, summary)
     })?;

@@ -15,24 +15,24 @@ use crate::exec::{Command, Flag, Run};
 pub(super) const ROWS: &[Command] = &[
     command("blmove", 6, WRITE_OOM_BLOCKING, "list", "6.2.0", Run::MultiKey(lists::move_element),
         "Moves an element between lists, waiting for one if necessary.").with_keys(TWO_KEYS, MOVES),
-    command("blmpop", -5, WRITE_BLOCKING, "list", "7.0.0", Run::MultiKey(lists::blocking_pop_many),
+    command("blmpop", -5, BLOCKING_POP, "list", "7.0.0", Run::MultiKey(lists::blocking_pop_many),
         "Pops elements from the first non-empty list, waiting if necessary.").with_keys(LATE_COUNTED_KEYS, TAKES)
         .with_event("lpop").with_options(Options::All),
-    command("blpop", -3, WRITE_BLOCKING, "list", "2.0.0", Run::MultiKey(lists::blocking_pop::<FRONT>),
+    command("blpop", -3, BLOCKING_POP, "list", "2.0.0", Run::MultiKey(lists::blocking_pop::<FRONT>),
         "Pops the first element of a list, waiting if necessary.").with_keys(KEYS_BEFORE_TIMEOUT, TAKES)
         .with_event("lpop"),
-    command("brpop", -3, WRITE_BLOCKING, "list", "2.0.0", Run::MultiKey(lists::blocking_pop::<BACK>),
+    command("brpop", -3, BLOCKING_POP, "list", "2.0.0", Run::MultiKey(lists::blocking_pop::<BACK>),
         "Pops the last element of a list, waiting if necessary.").with_keys(KEYS_BEFORE_TIMEOUT, TAKES)
         .with_event("rpop"),
     command("brpoplpush", 4, WRITE_OOM_BLOCKING, "list", "2.2.0", Run::MultiKey(lists::rotate),
         "Like RPOPLPUSH, but waits for an element if necessary.").with_keys(TWO_KEYS, MOVES),
-    command("bzmpop", -5, WRITE_BLOCKING, "sorted-set", "7.0.0", Run::MultiKey(sorted_sets::blocking_pop_many),
+    command("bzmpop", -5, BLOCKING_POP, "sorted-set", "7.0.0", Run::MultiKey(sorted_sets::blocking_pop_many),
         "Pops members from the first non-empty sorted set, waiting if necessary.").with_keys(LATE_COUNTED_KEYS, TAKES)
         .with_event("zpopmin").with_options(Options::All),
-    command("bzpopmax", -3, WRITE_FAST_BLOCKING, "sorted-set", "5.0.0", Run::MultiKey(sorted_sets::blocking_pop::<BACK>),
+    command("bzpopmax", -3, FAST_BLOCKING_POP, "sorted-set", "5.0.0", Run::MultiKey(sorted_sets::blocking_pop::<BACK>),
         "Pops the member with the highest score, waiting if necessary.").with_keys(KEYS_BEFORE_TIMEOUT, TAKES)
         .with_event("zpopmax"),
-    command("bzpopmin", -3, WRITE_FAST_BLOCKING, "sorted-set", "5.0.0", Run::MultiKey(sorted_sets::blocking_pop::<FRONT>),
+    command("bzpopmin", -3, FAST_BLOCKING_POP, "sorted-set", "5.0.0", Run::MultiKey(sorted_sets::blocking_pop::<FRONT>),
         "Pops the member with the lowest score, waiting if necessary.").with_keys(KEYS_BEFORE_TIMEOUT, TAKES)
         .with_event("zpopmin"),
     command("geoadd", -5, WRITE_OOM, "geo", "3.2.0", Run::Key(positions::add),
@@ -65,7 +65,7 @@ pub(super) const ROWS: &[Command] = &[
         "Returns the length of a list.").with_keys(ONE_KEY, READS_METADATA),
     command("lmove", 5, WRITE_OOM, "list", "6.2.0", Run::MultiKey(lists::move_element),
         "Moves an element between lists.").with_keys(TWO_KEYS, MOVES),
-    command("lmpop", -4, WRITE, "list", "7.0.0", Run::MultiKey(lists::pop_many),
+    command("lmpop", -4, POP, "list", "7.0.0", Run::MultiKey(lists::pop_many),
         "Pops elements from the first non-empty list.").with_keys(COUNTED_KEYS, TAKES).with_event("lpop")
         .with_options(Options::All),
     command("lpop", -2, WRITE_FAST, "list", "1.0.0", Run::Key(lists::pop::<FRONT>),
@@ -214,7 +214,7 @@ pub(super) const ROWS: &[Command] = &[
         "Stores the intersection of sorted sets.").with_keys(TARGET_AND_COUNTED_KEYS, COMBINES),
     command("zlexcount", 4, READ_FAST, "sorted-set", "2.8.9", Run::Key(ranges::count::<BY_NAME>),
         "Counts the members between two names.").with_keys(ONE_KEY, READS),
-    command("zmpop", -4, WRITE, "sorted-set", "7.0.0", Run::MultiKey(sorted_sets::pop_many),
+    command("zmpop", -4, POP, "sorted-set", "7.0.0", Run::MultiKey(sorted_sets::pop_many),
         "Pops members from the first non-empty sorted set.").with_keys(COUNTED_KEYS, TAKES)
         .with_event("zpopmin").with_options(Options::All),
     command("zmscore", -3, READ_FAST, "sorted-set", "6.2.0", Run::Key(sorted_sets::scores),

@@ -173,7 +173,7 @@ impl View {
             self.batch.set_read_counted(matches!(usage, Usage::Access | Usage::Touch));
             return self.read_in_batch(key, false);
         }
-        let now = self.now();
+        let now = self.now_for_expiry();
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => match &mut self.source {

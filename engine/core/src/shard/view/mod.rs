@@ -21,6 +21,7 @@ pub(crate) mod suspension;
 pub(crate) mod task_reads;
 pub mod write_set;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -114,6 +115,8 @@ pub struct View {
     key_scope: KeyScope,
     /// True while the open write set is going to be committed in a later event loop iteration.
     pub(crate) defers_commit: bool,
+    /// Set by [`View::now`], for the [lists](crate::transaction::lists) of a transaction.
+    pub(crate) has_read_clock: Cell<bool>,
     pub(crate) slice: TimeSlice,
     pub(crate) tasks: TaskPool,
     token_key: TokenKey,
@@ -169,6 +172,7 @@ impl View {
             role: Role::Producer,
             key_scope: KeyScope::Shard,
             defers_commit: false,
+            has_read_clock: Cell::new(false),
             slice: TimeSlice::new(STEP_WORK),
             tasks: TaskPool::default(),
             token_key,
@@ -211,6 +215,13 @@ impl View {
     #[inline]
     #[must_use]
     pub fn now(&self) -> WallTime {
+        self.has_read_clock.set(true);
+        self.now_for_expiry()
+    }
+
+    /// Like [`Self::now`], for a caller whose result depends on the time only through what has expired.
+    #[inline]
+    pub(crate) const fn now_for_expiry(&self) -> WallTime {
         match &self.source {
             Source::Store(store) => store.shard.now,
             Source::Copies(copies) => copies.now,

@@ -351,7 +351,7 @@ impl View {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool> {
-        if expires_at.is_none_or(|time| time > self.now()) {
+        if expires_at.is_none_or(|time| time > self.now_for_expiry()) {
             self.write(key, value, expires_at)
         } else if self.is_dry_run() {
             // Reading the old value would turn this into a read-modify-write, regardless of the

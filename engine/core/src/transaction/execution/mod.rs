@@ -66,6 +66,7 @@ pub(crate) type CoreIds = SmallVec<[usize; 4]>;
 pub(crate) type Group = SmallVec<[Arc<Transaction>; 1]>;
 
 /// A core that the transaction visits.
+#[derive(Default)]
 pub(crate) struct Participant {
     pub(crate) core: usize,
     /// Set while the transaction holds its locks on this core.
@@ -76,6 +77,8 @@ pub(crate) struct Participant {
     found: Vec<(Read, Found)>,
     /// True if the transaction has all that it is known to need from this core.
     is_served: bool,
+    /// True if its lists wait for the locks of the other cores.
+    is_postponed: bool,
 }
 
 /// The task of a transaction. It stays on the core where it has started.
@@ -309,6 +312,7 @@ impl Execution {
     /// Returns true if it has all the locks that it may wait for.
     pub(crate) const fn has_run(&self) -> bool {
         self.task_core.is_some()
+            || matches!(&self.strategy, Strategy::Lists(lists) if lists.has_all_locks())
     }
 
     pub(crate) fn core_ids(&self) -> CoreIds {
@@ -336,20 +340,18 @@ impl Execution {
     pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
         let index = self.participants.partition_point(|it| it.core < core);
         if self.participants.get(index).is_none_or(|it| it.core != core) {
-            let (wanted, found, commit) = Default::default();
-            let new = Participant { core, branch: None, commit, wanted, found, is_served: false };
-            self.participants.insert(index, new);
+            self.participants.insert(index, Participant { core, ..Participant::default() });
         }
         &mut self.participants[index]
     }
 
     /// Returns the distinct tokens that a visit to `core` must lock.
     pub(crate) fn take_tokens(&mut self, core: usize, shards: &Shards) -> SmallVec<[Token; 8]> {
-        if let Strategy::Lists(lists) = &self.strategy {
-            return lists.tokens(shards);
-        }
         if self.has_run() {
             return self.unlocked.extract_if(.., |it| shards.core_of(*it) == core).collect();
+        }
+        if let Strategy::Lists(lists) = &self.strategy {
+            return lists.tokens(shards);
         }
         let mut tokens: SmallVec<_> =
             self.participant(core).wanted.iter().map(|it| it.token).collect();
@@ -364,7 +366,7 @@ impl Execution {
         let locked =
             self.participants.iter_mut().find(|it| it.branch.is_some() && it.core > core)?;
         let released = (locked.core, locked.branch.take()?);
-        (locked.wanted, locked.found, locked.commit, locked.is_served) = Default::default();
+        *locked = Participant { core: locked.core, ..Participant::default() };
         if !self.has_lists() {
             self.plan_cores(|it| it == released.0, shards);
         }

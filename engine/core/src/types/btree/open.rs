@@ -261,7 +261,8 @@ fn open_collection<'a>(
     if pager.stored_page_count > 0 && Token(pager.paging.id.token).slot() != key.token.slot() {
         return Err(Error::Corrupt.into());
     }
-    let (now, value_bytes_max) = (view.now(), view.value_bytes_max());
+    let now = if kind == Kind::Stream { view.now() } else { view.now_for_expiry() };
+    let value_bytes_max = view.value_bytes_max();
     // The generator of a standalone node repeats its sequence after a restart.
     let seed = view.rng().u64(..) ^ now.as_millis();
     pager.stamp = (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32;
@@ -292,7 +293,7 @@ fn write_collection(
         crate::root::set_content_version(root, content_version);
     }
     let expires_at = crate::root::record_expiry(root, expires_at);
-    if expires_at.is_some_and(|at| at <= view.now()) || (pager.is_empty(kind) && !has_pages) {
+    if expires_at.is_some_and(|at| at <= view.now_for_expiry()) || (pager.is_empty(kind) && !has_pages) {
         return view.remove(key).map(drop);
     }
     let value = (!pager.is_empty(kind)).then_some(&root[..]);
@@ -353,6 +354,6 @@ pub(crate) fn assign_id(view: &mut View, key: Key<'_>, paging: &mut Paging) -> R
     }
     paging.id = id(unused);
     let after_flush = Timestamp(view.flushed_at().0.saturating_add(1));
-    paging.created_at = Timestamp::from_wall(view.now()).max(after_flush);
+    paging.created_at = Timestamp::from_wall(view.now_for_expiry()).max(after_flush);
     Ok(())
 }

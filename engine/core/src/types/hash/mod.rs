@@ -72,7 +72,7 @@ pub(crate) fn visit_hash<C, E: From<Halt>>(
     start: impl FnOnce(&mut C, usize),
     mut visit: impl FnMut(&mut C, Field<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let now = view.now();
+    let now = view.now_for_expiry();
     if let Some(fields) = small_fields(view.read_any(key)?)? {
         start(context, fields.live_count(now));
         return fields.live(now).try_for_each(|field| visit(context, field));
@@ -91,7 +91,7 @@ pub(crate) fn read_field<T>(
     name: &[u8],
     work: impl FnOnce(Option<Field<'_>>) -> T,
 ) -> Result<T> {
-    let now = view.now();
+    let now = view.now_for_expiry();
     if let Some(fields) = small_fields(view.read_any(key)?)? {
         return Ok(work(fields.get(name, now)));
     }
@@ -134,13 +134,13 @@ pub(crate) fn copy_fields(
 
 fn on_fields_cached(view: &View, key: Key<'_>, next_expiry: Option<WallTime>) {
     if view.changed_keys().directory().is_tracked() {
-        view.changed_keys().on_cached(key.bytes, None, next_expiry, view.now());
+        view.changed_keys().on_cached(key.bytes, None, next_expiry, view.now_for_expiry());
     }
 }
 
 /// Returns when the next field expires, if the key holds a hash.
 pub(crate) fn next_field_expiry(view: &mut View, key: Key<'_>) -> Result<Option<WallTime>> {
-    let now = view.now();
+    let now = view.now_for_expiry();
     match small_fields(view.peek(key)?) {
         Ok(None) => with_collection(view, key, Kind::Hash, Mode::Peek, large::next_expiry),
         small => Ok(small.ok().flatten().and_then(|fields| fields.next_expiry(now))),
@@ -152,7 +152,7 @@ pub(crate) fn next_field_expiry(view: &mut View, key: Key<'_>) -> Result<Option<
 pub(crate) fn edit_hash(view: &mut View, key: Key<'_>, edits: &mut Edits<'_>) -> Result<usize> {
     key.check_writable()?;
     let may_patch = view.may_patch_freely();
-    let now = view.now();
+    let now = view.now_for_expiry();
     if may_patch
         && let [edit] = edits[..]
         && let Some(splice) = small_fields(view.peek(key)?)?.and_then(|it| it.splice(edit, now))
@@ -188,7 +188,7 @@ fn edit_copy(
     edits: &mut Edits<'_>,
     scratch: &mut Vec<u8>,
 ) -> Result<usize> {
-    let now = view.now();
+    let now = view.now_for_expiry();
     let record = view.peek(key)?;
     let expires_at = record.and_then(|it| it.expires_at);
     Edit::normalize(edits);
@@ -226,7 +226,7 @@ fn write_large_hash(
     fields: Fields<'_>,
     expires_at: Option<WallTime>,
 ) -> Result<()> {
-    let edits: Vec<_> = fields.live(view.now()).map(Edit::Set).collect();
+    let edits: Vec<_> = fields.live(view.now_for_expiry()).map(Edit::Set).collect();
     replace_collection(view, key, Kind::Hash, |it| {
         it.set_expiry(expires_at);
         large::edit(it, &edits).map(drop)
@@ -263,7 +263,7 @@ pub(crate) fn write_hash(
     }
     let record_expires_at = fields.record_expiry(expires_at);
     // In a cluster, the coordinator evaluates the expiry.
-    if record_expires_at.is_some_and(|at| at <= view.now()) && !view.is_dry_run() {
+    if record_expires_at.is_some_and(|at| at <= view.now_for_expiry()) && !view.is_dry_run() {
         return view.remove(key);
     }
     if fields.key_expiry(expires_at) == expires_at {
