@@ -62,6 +62,7 @@ impl<D: Disk> Wal<D> {
         let is_durable = self.durability == Durability::Commit && self.unsynced.is_empty();
         let bytes = Rc::new(std::mem::take(&mut commit.bytes));
         let (file, offset) = (commit.file, commit.offset as u64);
+        self.pacing.on_started(self.client_bytes);
         self.counters.commit_count += 1;
         self.counters.written_bytes += bytes.len() as u64;
         self.submit(
@@ -98,6 +99,8 @@ impl<D: Disk> Wal<D> {
                 if is_durable {
                     self.mark_written_durable();
                     self.record_sync(started_at);
+                    let latency = self.now.saturating_since(started_at);
+                    self.pacing.on_durable(self.now, latency, self.client_bytes);
                 } else {
                     self.unsynced_since.get_or_insert(commit.opened_at);
                     if !self.unsynced.contains(&commit.file) {

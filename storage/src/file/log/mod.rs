@@ -42,6 +42,7 @@ mod disk_full;
 mod files;
 mod ledger;
 mod oversized;
+mod pacing;
 mod reservations;
 mod reserve;
 mod schedule;
@@ -56,6 +57,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
+use self::pacing::Pacing;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 pub(super) use self::ledger::{LedgerFile, LedgerWriter};
@@ -238,6 +240,7 @@ pub(super) struct Wal<D> {
     queue: VecDeque<Commit>,
     queue_bytes: usize,
     in_flight: Option<InFlight>,
+    pacing: Pacing,
     /// Segments that are being sealed, oldest first.
     sealing: VecDeque<SealJob>,
     /// Position of the last commit that was opened.
@@ -336,6 +339,7 @@ impl<D: Disk> Wal<D> {
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: None,
+            pacing: Pacing::default(),
             sealing: VecDeque::new(),
             position: LogPosition(0),
             written: LogPosition(0),

@@ -2,7 +2,7 @@
 //!
 //! | durability | written | durable |
 //! |---|---|---|
-//! | `commit` | immediately | with the write |
+//! | `commit` | immediately, unless the disk is [saturated](super::pacing) | with the write |
 //! | `interval:T` | when the commit is large, or after T/2 | after T/2, before any other write |
 //! | `none` | when the commit is large, or after one second | when the segment is sealed |
 //!
@@ -51,7 +51,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn flush_deadline(&self) -> Option<Instant> {
         match self.durability {
             Durability::Commit if self.is_packing() => Some(self.pending_since()? + PACKING_DELAY),
-            Durability::Commit => self.pending_since(),
+            Durability::Commit => Some(self.pending_since()?.max(self.pacing.next_commit_at())),
             Durability::Interval(interval) => Some(self.pending_since()? + interval / 2),
             Durability::None => Some(self.unwritten_since()? + LAZY_INTERVAL),
         }
