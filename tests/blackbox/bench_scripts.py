@@ -51,6 +51,7 @@ RUNS = dict(
     cluster_hit_rate=lambda: script("cluster_hit_rate", binary),
     defaults=lambda: script("defaults", directory, binary, "valkey-server", "--short"),
     fan_out=lambda: script("fan_out", binary, "valkey-server"),
+    growth=lambda: script("growth", directory, binary, 800),
     instructions=lambda: script("instructions", directory, binary, "valkey-server", "--layers", "--pipelines", 1),
     migration=lambda: script("migration", directory, binary, "valkey-server", 10),
     pipelines=lambda: script("pipelines", directory, binary),
