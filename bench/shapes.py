@@ -68,6 +68,8 @@ def data():
     yield from (("XGROUP", "CREATE", name, "group", "$", "MKSTREAM") for name in ("stream", "idle"))
     yield from (("XADD", "events", "*", "field", VALUE) for _ in range(100))
     yield from (("SCRIPT", "LOAD", source) for source in SCRIPTS.values())
+    # The first reads allocate the memory of the cache's statistics, which would count for the first shape.
+    yield from (("MGET", *(f"key:{n}" for n in range(start, start + 1000))) for start in range(0, COUNT, 1000))
 
 
 def numbered_database():
