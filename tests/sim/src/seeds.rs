@@ -208,8 +208,8 @@ fn standalone_node_upholds_its_guarantees() {
         return;
     }
     let new = new_seeds().into_iter().flat_map(|(first, _)| (first..).take(50));
-    // Mutant 403 survives if this seed no longer produces its rare schedule. Mutant 404 needs a new one.
-    let seeds = (0..STANDALONE_COUNT).chain([0x5a2]).chain(new);
+    // Mutant 404 survives if this seed no longer produces its rare schedule.
+    let seeds = (0..STANDALONE_COUNT).chain([0x5cf]).chain(new);
     let (report, count) = run_all(standalone::run, seeds);
     standalone::assert_coverage(&report, count);
     for seed in 0..5 {

@@ -197,3 +197,19 @@ fn waiting_store_lets_its_core_sleep() {
         }
     }
 }
+
+/// The snapshot may itself wait for the writer, in another shard.
+#[test]
+fn no_write_waits_for_pinned_files() {
+    let (mut fx, disk) = Fixture::new(1);
+    fx.store.pin();
+    for number in 0..300_u32 {
+        fx.set(b"key", &[number.to_le_bytes()[0]; 2 << 10]);
+        fx.commit();
+    }
+    fx.store.trigger_compaction();
+    fx.run_by_deadlines(&disk);
+    assert!(fx.store.can_free() && !fx.store.can_reclaim());
+    fx.store.unpin();
+    assert!(fx.store.can_reclaim());
+}
