@@ -104,7 +104,8 @@ impl Replication {
         let request = self.pool.request(&self.account, reply_to, header, args);
         let request =
             ReplicatedRequest::Client { request, part: PartOutcome::Wait, out: self.pool.reply() };
-        let is_plain = header.command.access() == Access::Read || header.command.has(Flag::BlindWrite);
+        let is_plain =
+            header.command.access() == Access::Read || header.command.has(Flag::BlindWrite);
         if is_plain && header.level != Level::Linearizable {
             self.slots.prefetch_status(header.token.slot());
         } else {

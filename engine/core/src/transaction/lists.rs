@@ -143,7 +143,10 @@ impl Lists {
                 lists.add(number, Action::Watch(index), Usage::Version, [key], shards)?;
             }
             for index in 0..transaction.attempted_count() {
-                if is_alone && transaction.reply(0).is_none() && transaction.command(0).has(Flag::PopsFirst) {
+                if is_alone
+                    && transaction.reply(0).is_none()
+                    && transaction.command(0).has(Flag::PopsFirst)
+                {
                     lists.add_pops(number, transaction, shards)?;
                 } else {
                     lists.add_request(number, transaction, index, shards)?;
@@ -184,7 +187,12 @@ impl Lists {
         }
     }
 
-    fn add_pops(&mut self, number: usize, transaction: &Transaction, shards: &Shards) -> Option<()> {
+    fn add_pops(
+        &mut self,
+        number: usize,
+        transaction: &Transaction,
+        shards: &Shards,
+    ) -> Option<()> {
         let (command, args) = (transaction.command(0), transaction.args(0));
         let positions: SmallVec<[_; 8]> = command.key_positions(&args).collect();
         // A key count that exceeds the arguments is an error, which would be lost with the other keys.
@@ -278,7 +286,11 @@ impl Lists {
             let own = view.collect_writes(|it| self.run_list(transactions, it));
             view.store().shard.set_now(own_now);
             let is_early = self.is_early(view);
-            writes.append(&mut own.ok_or(if is_early { Obstacle::NeedsTime } else { Obstacle::NeedsTask })?);
+            writes.append(&mut own.ok_or(if is_early {
+                Obstacle::NeedsTime
+            } else {
+                Obstacle::NeedsTask
+            })?);
         }
         self.written_bytes += writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
         Ok(writes)
@@ -380,7 +392,8 @@ impl Lists {
         matches!(self.entries[0].action, Action::Pop).then_some(())?;
         // An entry that has not run follows one that counts.
         let chosen = self.entries.iter().position(|it| it.is_counted).unwrap_or(0);
-        self.entries = vec![Entry { action: Action::Request(0), ..self.entries.swap_remove(chosen) }];
+        self.entries =
+            vec![Entry { action: Action::Request(0), ..self.entries.swap_remove(chosen) }];
         Some(self.entries[0].shard)
     }
 

@@ -57,11 +57,11 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::pacing::Pacing;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 pub(super) use self::ledger::{LedgerFile, LedgerWriter};
 use self::oversized::Oversized;
+use self::pacing::Pacing;
 use self::reservations::Reserved;
 pub(super) use self::reservations::reservation_bytes;
 use self::reserve::FileTotals;

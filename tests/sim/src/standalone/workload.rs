@@ -235,12 +235,25 @@ impl Connection {
     /// Gives keys a new expiry, which must be no earlier than the one that it replaces.
     async fn renew_expiries(&self) {
         let keys = [(); 2].map(|()| format!("renewed-{}", self.random(4)));
-        let renew = |key| ["PEXPIRETIME @", "PSETEX @ 1000000000 v", "PEXPIRETIME @"].map(|it| it.replace('@', key));
+        let renew = |key| {
+            ["PEXPIRETIME @", "PSETEX @ 1000000000 v", "PEXPIRETIME @"]
+                .map(|it| it.replace('@', key))
+        };
         let lines: Vec<_> = keys.iter().map(String::as_str).flat_map(renew).collect();
         if let Value::Array(replies) = self.exec(&lines).await
-            && let [Value::Integer(a), Value::Simple(_), Value::Integer(new_a), Value::Integer(b), Value::Simple(_), Value::Integer(new_b)] = replies[..]
+            && let [
+                Value::Integer(a),
+                Value::Simple(_),
+                Value::Integer(new_a),
+                Value::Integer(b),
+                Value::Simple(_),
+                Value::Integer(new_b),
+            ] = replies[..]
         {
-            assert!(new_a == new_b && new_a >= a.max(b), "an expiry counts from the wrong time: {replies:?}");
+            assert!(
+                new_a == new_b && new_a >= a.max(b),
+                "an expiry counts from the wrong time: {replies:?}"
+            );
             self.node().report.count("checked: expiries");
         }
     }

@@ -78,7 +78,9 @@ impl<R: Request> Table<R> {
 
     /// Returns the memory of the table and its states in bytes, in constant time.
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of_val(&self.entries[..]) + size_of_val(&self.summaries[..]) + self.states_usage().state_bytes
+        size_of_val(&self.entries[..])
+            + size_of_val(&self.summaries[..])
+            + self.states_usage().state_bytes
     }
 
     /// Returns the memory of all states, in constant time.

@@ -25,7 +25,8 @@ pub(super) const WRITE_BLOCKING: Flags = &[Flag::Write, Flag::Blocking];
 pub(super) const WRITE_OOM_BLOCKING: Flags = &[Flag::Write, Flag::DenyOom, Flag::Blocking];
 pub(super) const POP: Flags = &[Flag::Write, Flag::PopsFirst];
 pub(super) const BLOCKING_POP: Flags = &[Flag::Write, Flag::Blocking, Flag::PopsFirst];
-pub(super) const FAST_BLOCKING_POP: Flags = &[Flag::Write, Flag::Blocking, Flag::Fast, Flag::PopsFirst];
+pub(super) const FAST_BLOCKING_POP: Flags =
+    &[Flag::Write, Flag::Blocking, Flag::Fast, Flag::PopsFirst];
 pub(super) const CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale];
 pub(super) const FAST_CONNECTION: Flags = &[Flag::Fast, Flag::Loading, Flag::Stale];
 pub(super) const CLIENT_STATE: Flags =

@@ -12,7 +12,8 @@ const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong k
 
 /// Sets the time of both cores to `millis` after the start.
 fn set_time(pair: &mut Pair, millis: u64) -> Now {
-    let now = Now::new(NOW.at + Duration::from_millis(millis), NOW.wall + Duration::from_millis(millis));
+    let now =
+        Now::new(NOW.at + Duration::from_millis(millis), NOW.wall + Duration::from_millis(millis));
     pair.cores.iter_mut().for_each(|core| core.shards.set_now(now.wall));
     now
 }

@@ -293,7 +293,9 @@ fn write_collection(
         crate::root::set_content_version(root, content_version);
     }
     let expires_at = crate::root::record_expiry(root, expires_at);
-    if expires_at.is_some_and(|at| at <= view.now_for_expiry()) || (pager.is_empty(kind) && !has_pages) {
+    if expires_at.is_some_and(|at| at <= view.now_for_expiry())
+        || (pager.is_empty(kind) && !has_pages)
+    {
         return view.remove(key).map(drop);
     }
     let value = (!pager.is_empty(kind)).then_some(&root[..]);
