@@ -265,7 +265,9 @@ impl Lists {
         is_last: bool,
     ) -> Result<Vec<KeyWrite>, Obstacle> {
         self.visited_at = shards.iter().map(Shard::now).fold(self.visited_at, WallTime::max);
-        self.locked_at = self.locked_at.or(is_last.then_some(self.visited_at));
+        if is_last {
+            self.locked_at.get_or_insert(self.visited_at);
+        }
         for view in shards.views() {
             self.prefetch(view);
             if !self.has_all_locks() {
