@@ -27,7 +27,9 @@ fn new_leader_runs_a_wide_cold_script() {
     cluster.members.iter_mut().for_each(|member| member.kill());
     cluster.start_all();
     cluster.wait_until_ready();
-    long_requests::promote_jobs(&mut in_database(&mut cluster)[1], 5_000);
+    let client = &mut in_database(&mut cluster)[1];
+    client.allow_long_requests();
+    long_requests::promote_jobs(client, 5_000);
 }
 
 #[test]
