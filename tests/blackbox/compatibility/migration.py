@@ -450,6 +450,9 @@ def resharding_stops_the_import(cluster, binary):
     migrate_slots(binary, source, target)
     tool.expect_failure("moving slots")
     until(lambda: target.client("EXISTS", "{b}hash") == 1 and failed(source.client("EXISTS", "{b}hash")), "the migration")
+    # If the migration was slow to start, the source has seemed idle. The import then replaces no keys by itself.
+    if "safe to switch" in tool.process.output():
+        node.client.must("FLUSHALL")
     tool.restart()
     tool.wait_for("caught up").finish()
     expect_equal(cluster, source, node)
