@@ -27,6 +27,8 @@ pub(super) const OFFER_ID: u64 = u64::MAX;
 
 /// The number of elections in flight. Each has its replicas compute a digest of the slot.
 const CANDIDATE_COUNT_MAX: usize = 64;
+/// The same in an overloaded cluster (F7). With none, a lasting load would leave all elections to requests.
+const OVERLOAD_CANDIDATE_COUNT_MAX: usize = 8;
 /// The first attempt may only learn of the terms that this node has missed.
 const ATTEMPT_COUNT_MAX: u8 = 3;
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
@@ -121,6 +123,8 @@ impl<R: Request> Slots<R> {
         candidates.retain(|slot| {
             self.get(*slot).and_then(|it| it.leader.as_ref()).is_some_and(|it| !it.is_serving)
         });
+        let count_max =
+            if self.is_overloaded { OVERLOAD_CANDIDATE_COUNT_MAX } else { CANDIDATE_COUNT_MAX };
         let takeovers = &mut self.takeovers;
         takeovers.candidates = candidates;
         let mut delay = STEP_INTERVAL;
@@ -129,7 +133,7 @@ impl<R: Request> Slots<R> {
             delay = takeovers.pause.max(STEP_INTERVAL);
             takeovers.pause = (takeovers.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         } else {
-            while takeovers.candidates.len() + due.len() < CANDIDATE_COUNT_MAX
+            while takeovers.candidates.len() + due.len() < count_max
                 && let Some(cursor) = takeovers.cursor
             {
                 let next = takeovers.pending.seek(cursor).map(Token::slot);
@@ -190,8 +194,7 @@ impl<H: Host> SlotDriver<'_, H> {
     fn is_ready_to_lead(&mut self) -> bool {
         let (view, local) = (self.view, self.local);
         let mut others = self.replicas.current().iter().filter(|it| **it != local);
-        !self.slots.is_overloaded
-            && self.check_voter().is_ok()
+        self.check_voter().is_ok()
             && self.check_clock().is_ok()
             && self.now.at >= self.node.forgotten_leases_expire_at()
             && !self.state.contest.protects_candidate(self.now.at)

@@ -256,6 +256,22 @@ impl Trio {
         self.receive(sent.to, sent.from, (sent.instance, sent.id), response);
     }
 
+    /// Lets a member have a backlog, and get late replies from both peers (F7).
+    pub(super) fn overload(&mut self, at: usize) {
+        let Member { id, coordinator, .. } = &mut self.members[at];
+        let view = coordinator.view().unwrap().clone();
+        let replicas = view.placement.replica_set(SLOT.first());
+        coordinator.set_timeouts(Duration::from_secs(1), Duration::from_secs(20));
+        for delay in [3, 300].map(Duration::from_millis) {
+            let round = coordinator.new_round(self.now, replicas, &[]);
+            self.now = Now::new(self.now.at + delay, self.now.wall + delay);
+            for peer in replicas.nodes().iter().filter(|it| *it != id) {
+                coordinator.sample_response(self.now, *peer, round.id);
+            }
+        }
+        assert!(coordinator.check_overload(self.now.at, true));
+    }
+
     /// Replaces the slots of a member with those in its log. Returns false if the head is incomplete.
     pub(super) fn restart(&mut self, at: usize) -> bool {
         let Member { host, slots, coordinator, .. } = &mut self.members[at];

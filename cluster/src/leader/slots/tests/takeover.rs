@@ -83,6 +83,15 @@ fn c8_successor_is_elected_without_a_request() {
 }
 
 #[test]
+fn c8_overload_does_not_stop_takeovers() {
+    let mut trio = settled(Trio::led());
+    trio.overload(1);
+    set_failed(&mut trio, true);
+    trio.wait(100, without(0));
+    assert!(trio.members[1].slots.is_overloaded && is_serving(&trio, 1));
+}
+
+#[test]
 fn c8_slot_returns_to_an_unaware_leader() {
     let mut trio = settled(Trio::led());
     set_failed(&mut trio, true);
