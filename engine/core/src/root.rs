@@ -294,6 +294,11 @@ impl Link {
         Some(Self { number: word(0), stamp: word(1), size: word(2) })
     }
 
+    /// Returns the content of a stored overflow page, unless the link refers to another version of it.
+    pub(crate) fn overflow_in(self, page: &[u8]) -> Option<&[u8]> {
+        page.strip_suffix(&self.stamp.to_le_bytes()).filter(|it| it.len() == self.size as usize)
+    }
+
     pub(crate) fn encode(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         let words = [self.number, self.stamp, self.size].map(u32::to_le_bytes);

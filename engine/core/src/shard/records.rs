@@ -185,10 +185,14 @@ impl Store {
         error.into()
     }
 
-    /// Returns true if the current call has requested as many records as may be read at once.
+    /// Returns true if the current call has requested as many records as may be read at once. One of an
+    /// unknown size counts as the longest value. The caller must limit the total of the known sizes.
     pub(crate) fn is_read_batch_full(&self) -> bool {
-        let value_bytes = self.shard.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
-        self.missing.records.len() * value_bytes >= READ_BATCH_BYTES_MAX
+        let (store, records) = (self.shard.replica.store(), &self.missing.records);
+        let is_full_of = |value_bytes: usize| records.len() * value_bytes >= READ_BATCH_BYTES_MAX;
+        is_full_of(SMALL_VALUE_BYTES)
+            || (is_full_of(self.shard.longest_value.load(Ordering::Relaxed))
+                && records.last().is_some_and(|(token, key)| store.bytes_on_disk(*token, key) == 0))
     }
 
     /// Visits about `budget` index slots in token order. Returns the token at which to resume.

@@ -28,7 +28,7 @@ use super::btree::open::{Mode, with_collection};
 use super::btree::pager::PageSource;
 use crate::account::working_memory::{self, MemoryUse};
 use crate::error::{Error, Halt, Result};
-use crate::root::{Kind, Paging};
+use crate::root::{Kind, Link, Paging};
 use crate::shard::view::suspension::STEP_WORK;
 use crate::shard::{Key, View, parse_integer};
 
@@ -42,6 +42,8 @@ const READ_BYTES_PER_WORK: usize = 16;
 /// With its key and its headers, a page stays below 8 KiB.
 const CHUNK_BYTES: usize = 8_000;
 const CHUNKS: usize = 0;
+/// The number of chunks that a long read requests from disk together.
+const ROUND_CHUNK_COUNT: usize = 256;
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; _];
 
@@ -122,10 +124,14 @@ impl<'v, 's> StringValue<'v, 's> {
 
     /// Appends the existing bytes of `range` to `out`.
     pub(crate) fn copy_to(&mut self, range: Range<usize>, out: &mut Vec<u8>) -> Result<()> {
-        let mut count = range.end.min(self.len()).saturating_sub(range.start);
-        if matches!(self, Self::Paged { .. }) {
-            working_memory::charge(MemoryUse::Scratch, count);
+        let mut range = range.start..range.end.min(self.len());
+        if let Self::Paged { chunks, .. } = self {
+            working_memory::charge(MemoryUse::Scratch, range.len());
+            if range.len() > CHUNK_BYTES && chunks.source.can_append_pages() {
+                range.start += append_stored_chunks(chunks, range.clone(), out)?;
+            }
         }
+        let mut count = range.len();
         self.visit(range, |bytes| {
             out.reserve(count + "\r\n".len());
             out.extend_from_slice(bytes);
@@ -133,6 +139,36 @@ impl<'v, 's> StringValue<'v, 's> {
             true
         })
     }
+}
+
+/// Appends bytes of a string without a task's copies of its chunks, for as long as the store has their current
+/// versions. Returns the number of bytes.
+fn append_stored_chunks(
+    chunks: &mut Collection<'_>,
+    range: Range<usize>,
+    out: &mut Vec<u8>,
+) -> Result<usize> {
+    let numbers = range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES);
+    let links = chunks.value_links(CHUNKS, numbers.start as u64..numbers.end as u64)?;
+    let part = |(link, number): (Link, usize)| {
+        let start = number * CHUNK_BYTES;
+        let bytes = range.start.saturating_sub(start)..CHUNK_BYTES.min(range.end - start);
+        intact((link.size as usize == CHUNK_BYTES).then_some((link, bytes)))
+    };
+    let parts: Vec<_> = links.into_iter().zip(numbers).map(part).collect::<Result<_>>()?;
+    let loaded_bytes = parts.len().min(ROUND_CHUNK_COUNT) * CHUNK_BYTES;
+    working_memory::charge(MemoryUse::Scratch, range.len() + loaded_bytes);
+    out.reserve(range.len() + "\r\n".len());
+    let start = out.len();
+    for round in parts.chunks(ROUND_CHUNK_COUNT) {
+        chunks.source.charge(round.len() * CHUNK_BYTES)?;
+        if chunks.source.append_pages(chunks.pager.paging.id, round, out)? < round.len() {
+            break;
+        }
+    }
+    // This limits the pipelines of later requests.
+    chunks.pager.loaded_bytes += out.len() - start;
+    Ok(out.len() - start)
 }
 
 fn visit_chunks(

@@ -1,6 +1,8 @@
 //! Writes the hidden records of collections.
 
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::{Mutation, Token, ValueType, Version};
@@ -11,7 +13,7 @@ use super::task_reads::Usage;
 use super::{Overlay, View};
 use crate::coroutine::checkpoint_for;
 use crate::error::{Result, try_map_all};
-use crate::root::{Id, Owner, PageKey};
+use crate::root::{Id, Link, Owner, PageKey};
 use crate::shard::{Key, Shard};
 
 /// The work of reading a page and using its entries, in the units of the work budget.
@@ -24,6 +26,9 @@ const LENT_PAGE_WORK: usize = 128;
 const PAGE_BYTES_MAX: usize = 8 << 10;
 /// A new value deletes at most this many pages of each predecessor for each of its own.
 const ORPHANS_PER_NEW_PAGE: u32 = 4;
+
+/// Some bytes of an overflow page.
+pub(crate) type PagePart = (Link, Range<usize>);
 
 /// The new value of a hidden record, or its deletion.
 #[derive(Clone, Copy)]
@@ -84,6 +89,40 @@ impl View {
             return Ok(Some(writes.lent.pages_mut()[at].value(stored)));
         }
         source.store().peek_page(key)
+    }
+
+    /// See [`PageSource::append_pages`](crate::types::btree::pager::PageSource::append_pages).
+    pub(crate) fn append_pages(
+        &mut self,
+        id: Id,
+        parts: &[PagePart],
+        out: &mut Vec<u8>,
+    ) -> Result<usize> {
+        let keys: Vec<_> = parts.iter().map(|(link, _)| id.page_key(link.number)).collect();
+        let tokens: Vec<_> = keys.iter().map(|key| self.page_key(key).token).collect();
+        // The caller needs its buffer back even if the query is never answered.
+        let shared = Arc::new(Mutex::new(std::mem::take(out)));
+        let (buffer, parts, mut count) = (Arc::clone(&shared), parts.to_vec(), 0);
+        let result = self.query(Token(id.token), None, move |store| {
+            let mut buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
+            store.shard.prefetch(&tokens[count..]);
+            let (first, mut wait) = (count, Ok(()));
+            for (at, (link, range)) in parts.iter().enumerate().skip(first) {
+                match store.peek_page(Key { bytes: &keys[at], token: tokens[at] }) {
+                    Err(halt) => wait = Err(halt),
+                    Ok(_) if wait.is_err() => {}
+                    Ok(page) => {
+                        let part = page.and_then(|it| link.overflow_in(it)?.get(range.clone()));
+                        let Some(part) = part else { break };
+                        buffer.extend_from_slice(part);
+                        count += 1;
+                    }
+                }
+            }
+            wait.map(|()| count)
+        });
+        *out = std::mem::take(&mut shared.lock().unwrap_or_else(PoisonError::into_inner));
+        result
     }
 
     /// Returns a page and its token if the store lends it. See [`gridkv_storage::Records::lend`].

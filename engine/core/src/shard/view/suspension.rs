@@ -86,6 +86,13 @@ pub(crate) struct Copies {
     pub(super) clock: HybridClock,
 }
 
+impl Copies {
+    /// Returns true if its records come from another node.
+    pub(crate) const fn is_remote(&self) -> bool {
+        matches!(self.isolation, Isolation::Remote(_))
+    }
+}
+
 /// The result of a task.
 pub(crate) struct Output<T> {
     pub(crate) result: T,

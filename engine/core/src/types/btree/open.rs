@@ -15,7 +15,7 @@ use crate::account::Quota;
 use crate::error::{Error, Halt, Result, Wait};
 use crate::pubsub::changed::Detail;
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
-use crate::shard::view::pages::{LentWrites, PAGE_WORK, PageWrite, RootWrite, mutation};
+use crate::shard::view::pages::{LentWrites, PAGE_WORK, PagePart, PageWrite, RootWrite, mutation};
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
 
 const SPARE_COUNT_MAX: usize = 8;
@@ -94,6 +94,14 @@ impl PageSource for View {
 
     fn may_wait(&self) -> bool {
         self.task().is_some_and(|it| it.may_wait)
+    }
+
+    fn can_append_pages(&self) -> bool {
+        self.task().is_some_and(|it| it.may_wait && !it.is_remote())
+    }
+
+    fn append_pages(&mut self, id: Id, parts: &[PagePart], out: &mut Vec<u8>) -> Result<usize> {
+        Self::append_pages(self, id, parts, out)
     }
 
     fn charge(&mut self, work: usize) -> Result<()> {

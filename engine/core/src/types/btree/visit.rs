@@ -76,6 +76,21 @@ impl Collection<'_> {
         )
     }
 
+    /// Returns the links to the values with these ranks, which must exist and have overflow pages.
+    pub(crate) fn value_links(&mut self, tree: usize, mut ranks: Range<u64>) -> Result<Vec<Link>> {
+        let mut links = Vec::new();
+        self.visit_parts(tree, &ranks, Direction::Forward, None)?;
+        while !ranks.is_empty() {
+            self.seek_rank(tree, ranks.start)?;
+            let (leaf, first) = self.position();
+            intact((first < self.pager[leaf].count()).then_some(()))?;
+            for (index, _) in (first..self.pager[leaf].count()).zip(&mut ranks) {
+                links.push(intact(self.pager[leaf].cell(index)?.value.overflow)?);
+            }
+        }
+        Ok(links)
+    }
+
     fn run(&mut self, tree: usize, range: &Range<u64>, mut visit: Visit<'_>) -> Result<()> {
         let parts = Self::parts(tree);
         for part in visit.direction.order(0..parts.len()).map(|index| parts[index]) {

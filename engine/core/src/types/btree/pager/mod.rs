@@ -27,7 +27,7 @@ use crate::account::Quota;
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
 use crate::root::{Id, Kind, Link, PageKey, Paging};
-use crate::shard::view::pages::PageWrite;
+use crate::shard::view::pages::{PagePart, PageWrite};
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
 pub(super) const HEAD: usize = TREE_COUNT;
@@ -103,6 +103,17 @@ pub(crate) trait PageSource {
     /// Returns true if this source would wait within a read, so that reading ahead pays off.
     fn may_wait(&self) -> bool {
         false
+    }
+
+    /// Returns true if this source may wait within a read, and has [`PageSource::append_pages`].
+    fn can_append_pages(&self) -> bool {
+        false
+    }
+
+    /// Appends parts of pages to `out` directly from their store, which loads the missing ones together. Stops
+    /// at a page that the store lacks or has with another stamp, and returns the number of those before it.
+    fn append_pages(&mut self, _id: Id, _parts: &[PagePart], _out: &mut Vec<u8>) -> Result<usize> {
+        Ok(0)
     }
 
     /// Reads pages together that would otherwise be waited for one at a time.
@@ -420,8 +431,7 @@ impl Pager {
         }
         let page = source.peek_page(&Id::sibling_key(self.first_key, link.number))?;
         self.loaded_bytes += link.size as usize;
-        let bytes = page.and_then(|it| it.strip_suffix(&link.stamp.to_le_bytes()));
-        Ok(bytes.filter(|it| it.len() == link.size as usize))
+        Ok(page.and_then(|it| link.overflow_in(it)))
     }
 
     fn load_copy(
