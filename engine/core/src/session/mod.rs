@@ -474,7 +474,8 @@ impl<H: Host> Session<H> {
                 Err(error) => break ParseEnd::Failed(Failure::text(format!("ERR {error}"))),
             }
         };
-        if tokens.len() > 1 {
+        // A transaction prefetches its own records when it runs.
+        if tokens.len() > 1 && self.client.multi.is_none() {
             host.core().shards.prefetch(&tokens);
         }
         (count, consumed, stop)
