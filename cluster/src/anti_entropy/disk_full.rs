@@ -26,6 +26,7 @@ use crate::model::digest::TokenRange;
 use crate::model::mutation::Mutation;
 use crate::model::time::{Instant, Now};
 use crate::probe;
+use crate::quorum::View;
 use crate::wire::message::Reason;
 
 /// A value that expires within this time is skipped, so that it does not use up the disk reserve.
@@ -69,19 +70,18 @@ impl AntiEntropy {
         }
         !has_record
     }
-
-    /// Records that the peer sent a value at or below the [fence](crate::topology::gc), which a
-    /// skipped tombstone may have deleted. Called before the record is merged.
-    pub(super) fn record_old_value(&mut self, record: &Mutation<'_>) {
-        let (Some(view), Some(pass)) = (&self.view, &self.pass) else { return };
-        let is_old_value = record.value.is_some() && record.version <= view.topology.gc.fence();
-        if is_old_value && let Some(peer) = self.sections[pass.section_index].peer_mut(pass.peer) {
-            peer.has_sent_old_value = true;
-        }
-    }
 }
 
 impl Section {
+    /// Records that `node` sent a value at or below the [fence](crate::topology::gc), which a
+    /// skipped tombstone may have deleted. Called before the record is merged.
+    pub(super) fn record_old_value(&mut self, node: NodeId, record: &Mutation<'_>, view: &View) {
+        let is_old_value = record.value.is_some() && record.version <= view.topology.gc.fence();
+        if is_old_value && let Some(peer) = self.peer_mut(node) {
+            peer.has_sent_old_value = true;
+        }
+    }
+
     /// Invalidates the comparisons that skipped tombstones if `node` sent old values. Called after
     /// a comparison with `node` succeeds.
     pub(super) fn recheck_skipped(&mut self, node: NodeId, now: Instant) {

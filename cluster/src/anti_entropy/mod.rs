@@ -29,7 +29,8 @@
 //!
 //! When differences are scattered, the digests needed to locate them are larger than the records. A
 //! node that returns from an outage therefore first requests the records written since the outage
-//! began, and compares digests afterwards.
+//! began, and compares digests afterwards. If it lacks many, it begins by reading the peer's
+//! write-ahead log in order.
 
 mod disk_full;
 mod dropped_writes;
@@ -40,8 +41,10 @@ mod rounds;
 mod section;
 mod slow_links;
 mod stats;
+mod stream;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -59,6 +62,8 @@ use self::rounds::Round;
 use self::section::{MergeState, Peer, Section, build_sections};
 use self::slow_links::SlowLinks;
 pub use self::stats::{PeerProgress, Stats};
+pub use self::versions::Versions;
+use self::versions::only_version;
 pub use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::mutation::{Archive, Mutation};
 use crate::model::time::{Instant, Now};
@@ -99,60 +104,8 @@ pub struct Config {
     /// Maximum number of slots per section; a power of two. A recovering node rejoins quorums one
     /// section at a time.
     pub section_slots: u16,
-}
-
-/// Read access to the record versions in this core's stores.
-pub trait Versions {
-    /// Visits the tokens and versions in `range` in token order. Stops after about `budget` entries
-    /// or at the end of the first token's shard, and returns the token at which to resume in that
-    /// shard.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store's disk does not respond.
-    fn scan_versions(
-        &self,
-        range: TokenRange,
-        budget: usize,
-        visit: &mut dyn FnMut(Token, Version),
-    ) -> Result<Option<Token>, Stalled>;
-
-    /// Returns true if corruption was found in the stores, at startup or later, so that records may
-    /// be missing.
-    fn is_damaged(&self) -> bool;
-
-    /// Returns true if a store's disk is full. Needed only on the requesting side.
-    fn is_disk_full(&self) -> bool {
-        false
-    }
-
-    /// Returns true if a store's memory or disk is full. Needed only on the requesting side.
-    fn lacks_space(&self) -> bool {
-        self.is_disk_full()
-    }
-
-    /// Returns true if a store is too far behind to take further writes. Needed only on the
-    /// requesting side.
-    fn has_backlog(&self) -> bool {
-        false
-    }
-
-    /// Returns how much tombstone garbage collection would free. Needed only on the requesting
-    /// side.
-    fn garbage(&self) -> GarbageStats {
-        GarbageStats::default()
-    }
-}
-
-/// Returns the version of the only record or tombstone with this token, or `None` unless exactly
-/// one exists.
-fn only_version(versions: &impl Versions, token: Token) -> Result<Option<Version>, Stalled> {
-    let (mut last, mut count) = (None, 0);
-    versions.scan_versions(TokenRange { first: token, last: token }, 1, &mut |_, version| {
-        last = Some(version);
-        count += 1;
-    })?;
-    Ok(last.filter(|_| count == 1))
+    /// A peer's log is read in order if about this many of its records are missing. `None` never does that.
+    pub stream_count_min: Option<u64>,
 }
 
 /// An action for the driver.
@@ -362,6 +315,7 @@ impl AntiEntropy {
 
     /// Schedules a comparison of all sections with a peer.
     fn schedule_comparison(&mut self, node: NodeId, due_at: Instant, newer_than: Timestamp) {
+        self.sections.iter_mut().for_each(|section| section.is_surveyed &= !section.is_peer(node));
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| peer.node == node) {
             peer.due_at = peer.due_at.min(due_at);
@@ -415,7 +369,12 @@ impl AntiEntropy {
         if reply.id != self.request_id || from != pass.peer {
             return;
         }
-        let ReplyKind::Compared { is_complete } = reply.kind else { return pass.fail() };
+        if pass.stream.is_some() && reply.kind == ReplyKind::Streamed {
+            return self.on_stream_reply(now, versions, mutation);
+        }
+        let (ReplyKind::Compared { is_complete }, None) = (reply.kind, &pass.stream) else {
+            return pass.fail();
+        };
         let Some(Ok(response)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
         // An incomplete peer may have lost tombstones.
         let distrusts_old = !is_complete && !needs_old;
@@ -465,7 +424,9 @@ impl AntiEntropy {
                 }
                 continue;
             }
-            self.record_old_value(&mutation);
+            if let Some((view, pass)) = self.view.as_ref().zip(self.pass.as_ref()) {
+                self.sections[pass.section_index].record_old_value(from, &mutation, view);
+            }
             self.merge(request, archive);
         }
     }
@@ -480,10 +441,10 @@ impl AntiEntropy {
     /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node
     /// cannot issue versions, if any.
     pub fn on_merged(&mut self, now: Now, reply: Reply, clock_error: Option<OpError>) {
-        if reply.id != self.request_id {
+        // A stream has the merges of several replies in flight.
+        let Some(pass) = self.pass.as_mut().filter(|it| reply.id > it.previous_request_id) else {
             return;
-        }
-        let Some(pass) = &mut self.pass else { return };
+        };
         let section = &self.sections[pass.section_index];
         let replica_count = section.peers.len() + usize::from(section.is_replica);
         // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
@@ -526,7 +487,7 @@ impl AntiEntropy {
                     // Merges are never refused, so those of failed passes would pile up.
                     self.throttled_until = now.at + RETRY_DELAY;
                 } else {
-                    self.start_pass(now.at);
+                    self.start_pass(now.at, versions);
                 }
             }
             let Some(pass) = &mut self.pass else { break };
@@ -595,8 +556,11 @@ impl AntiEntropy {
     fn send_request(&mut self, now: Instant, versions: &impl Versions) {
         let pass = self.pass.as_mut().expect("a pass is in progress");
         self.request_id += 1;
-        let Ok(query) = pass.next_request(now, versions) else { return pass.fail() };
         self.stats.requests += 1;
+        if let Some(request) = pass.next_stream_request(now, self.request_id) {
+            return self.outputs.push_back(request);
+        }
+        let Ok(query) = pass.next_request(now, versions) else { return pass.fail() };
         let kind =
             if pass.is_fetching_heads { PeerRequestKind::Heads } else { PeerRequestKind::Compare };
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {
@@ -608,7 +572,7 @@ impl AntiEntropy {
     }
 
     /// Starts the next comparison. Incomplete sections go first, then the most overdue.
-    fn start_pass(&mut self, now: Instant) {
+    fn start_pass(&mut self, now: Instant, versions: &impl Versions) {
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
         let mut next: Option<(_, &Peer)> = None;
@@ -626,8 +590,11 @@ impl AntiEntropy {
         let Some(member) = view.topology.by_node(peer.node) else { return };
         let timeout = self.config.request_timeout * 2;
         let section = &self.sections[index];
-        let pass = Pass::new(index, section, peer, member.shard_count, now, timeout);
-        self.pass.insert(pass).is_fetching_heads = is_recovering || !section.is_stable();
+        let mut pass = Pass::new(index, section, peer, member.shard_count, now, timeout);
+        pass.is_fetching_heads = is_recovering || !section.is_stable();
+        pass.previous_request_id = self.request_id;
+        self.pass = Some(pass);
+        self.plan_stream(versions);
     }
 
     /// Completes a comparison and schedules the next one.
@@ -637,6 +604,9 @@ impl AntiEntropy {
         let is_recovering = self.is_recovering();
         let section = &mut self.sections[pass.section_index];
         let is_incomplete = is_recovering || section.needs_backfill(&view);
+        // A record that cannot be stored may belong to another section, and must not hold up this one.
+        section.is_surveyed |=
+            pass.refusal.is_some_and(|it| !matches!(it, Reason::Epoch | Reason::Frozen));
         let peer = section.peer_mut(node);
         let peer = peer.expect("the compared peer is in its section");
         peer.refusal = pass.refusal;

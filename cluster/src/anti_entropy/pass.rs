@@ -16,8 +16,9 @@
 
 use std::time::Duration;
 
-use super::Versions;
 use super::section::{Peer, Section};
+use super::stream::Stream;
+use super::{AntiEntropyOutput, Versions};
 use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
 use crate::model::mutation::Mutation;
 use crate::model::time::Instant;
@@ -27,7 +28,7 @@ use crate::quorum::TRANSIT_MAX;
 use crate::wire::anti_entropy::{
     ComparisonReply, ComparisonRequest, RECENT_COUNT_MAX, Summary, VERSION_COUNT_MAX,
 };
-use crate::wire::message::Reason;
+use crate::wire::message::{Reason, RequestId};
 
 /// Maximum number of keys per digest. They are scanned without yielding.
 pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
@@ -60,7 +61,7 @@ pub(super) struct Pass {
     pub(super) section_index: usize,
     pub(super) peer: NodeId,
     /// The peer's shard count. Each request must stay within one of its shards.
-    shard_count: u16,
+    pub(super) shard_count: u16,
     /// Epoch in which the section's replica set last changed.
     pub(super) epoch: u64,
     pub(super) section_range: TokenRange,
@@ -70,6 +71,10 @@ pub(super) struct Pass {
     pending: Vec<PendingRange>,
     /// The range of the outstanding request.
     in_flight: Option<PendingRange>,
+    /// Set until the stream that precedes the comparison has ended.
+    pub(super) stream: Option<Stream>,
+    /// The ID of the last request before the pass.
+    pub(super) previous_request_id: RequestId,
     /// Number of merges in flight.
     merge_count: usize,
     is_peer_complete: bool,
@@ -104,6 +109,8 @@ impl Pass {
             newer_than: peer.newer_than,
             pending: vec![PendingRange { range: section.range, differs: peer.has_missed_writes() }],
             in_flight: None,
+            stream: None,
+            previous_request_id: 0,
             merge_count: 0,
             is_peer_complete: true,
             has_failed: false,
@@ -121,8 +128,15 @@ impl Pass {
         if self.has_failed {
             return PassProgress::Failed;
         }
-        if self.in_flight.is_some() {
+        if self.is_waiting() {
             return PassProgress::Waiting;
+        }
+        if self.stream.take_if(|it| it.is_done()).is_some() {
+            // The comparison has not begun, and the duration of a stream says nothing about later ones.
+            self.started_at = self.requested_at;
+        }
+        if self.stream.is_some() {
+            return PassProgress::Ready;
         }
         if self.pending.is_empty() && std::mem::take(&mut self.is_fetching_heads) {
             let differs = self.newer_than > Timestamp::ZERO;
@@ -132,12 +146,34 @@ impl Pass {
             self.newer_than = Timestamp::ZERO;
             self.pending.push(PendingRange { range: self.section_range, differs: false });
         }
-        match (self.pending.is_empty(), self.merge_count) {
-            // Records that are not merged yet would be returned again in the next reply.
-            (_, 1..) => PassProgress::Waiting,
-            (false, 0) => PassProgress::Ready,
-            (true, 0) => PassProgress::Done { is_complete: self.is_peer_complete },
+        if self.pending.is_empty() {
+            PassProgress::Done { is_complete: self.is_peer_complete }
+        } else {
+            PassProgress::Ready
         }
+    }
+
+    /// Like [`Pass::next_request`], for the stream. Returns `None` if there is none.
+    pub(super) fn next_stream_request(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+    ) -> Option<AntiEntropyOutput> {
+        let request = self.stream.as_ref()?.request(self.peer, id);
+        self.in_flight = Some(PendingRange { range: self.section_range, differs: true });
+        (self.requested_at, self.deadline) = (now, now + self.timeout);
+        Some(request)
+    }
+
+    /// Ends the outstanding request of the stream, if any, and returns the stream. It must be put back.
+    pub(super) fn take_stream_for_reply(&mut self, now: Instant) -> Option<Stream> {
+        self.in_flight.take()?;
+        self.deadline = now + self.timeout;
+        self.stream.take()
+    }
+
+    pub(super) const fn add_merges(&mut self, count: usize) {
+        self.merge_count += count;
     }
 
     /// Builds the next request. Panics unless the pass is [ready](PassProgress::Ready).
@@ -254,9 +290,11 @@ impl Pass {
         self.extend_deadline(now.min(self.requested_at + 2 * TRANSIT_MAX));
     }
 
-    /// Returns true while a reply or a merge is outstanding.
-    pub(super) const fn is_waiting(&self) -> bool {
-        self.in_flight.is_some() || self.merge_count > 0
+    /// Returns true while a reply or a merge is outstanding. A comparison would return unmerged records again.
+    pub(super) fn is_waiting(&self) -> bool {
+        let may_request =
+            self.stream.as_ref().map_or(self.merge_count == 0, |it| it.allows(self.merge_count));
+        self.in_flight.is_some() || !may_request
     }
 
     pub(super) const fn fail(&mut self) {

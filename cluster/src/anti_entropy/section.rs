@@ -82,6 +82,8 @@ pub(super) struct Section {
     /// True if old records of a recovering peer were ignored because another peer knows which of
     /// them were deleted.
     pub(super) has_ignored_old: bool,
+    /// True if a [stream](super::stream) has found nothing more to read since writes were last missed.
+    pub(super) is_surveyed: bool,
 }
 
 impl Section {
@@ -170,7 +172,7 @@ impl Section {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
-    fn is_peer(&self, node: NodeId) -> bool {
+    pub(super) fn is_peer(&self, node: NodeId) -> bool {
         self.peers.iter().any(|peer| peer.node == node)
     }
 
@@ -185,6 +187,7 @@ impl Section {
             }
         }
         self.has_ignored_old = old.has_ignored_old;
+        self.is_surveyed = old.is_surveyed && is_same_epoch;
         if !is_same_epoch {
             for peer in &mut self.peers {
                 peer.merged = MergeState::Pending;
@@ -260,6 +263,7 @@ pub(super) fn build_sections(
                 is_replica: set.current().contains(&local),
                 next_replicas: next,
                 has_ignored_old: false,
+                is_surveyed: false,
             });
         }
     }

@@ -229,6 +229,7 @@ pub fn serve(
         // The owner of the store or its driver handles these.
         Kind::Clock
         | Kind::Compare
+        | Kind::Stream
         | Kind::Heads
         | Kind::Slots
         | Kind::StoreWatermark

@@ -118,7 +118,7 @@ pub fn first_token(mutation: &Mutation<'_>) -> Option<Token> {
     Some(Token(u64::from_be_bytes(mutation.key.try_into().ok()?)))
 }
 
-fn encode_carrier<'a>(first: Token, message: &impl Packed<'a>) -> AlignedVec {
+pub(super) fn encode_carrier<'a>(first: Token, message: &impl Packed<'a>) -> AlignedVec {
     let mut value = Vec::new();
     message.write(&mut value);
     mutation::encode(&carrier(&first.0.to_be_bytes(), &value))

@@ -88,6 +88,9 @@ pub enum PeerRequestKind {
     Slots,
     /// Like [`PeerRequestKind::Read`], but the reply is never [`ReplyKind::Long`].
     ReadLong,
+    /// Survey or read the write-ahead log for anti-entropy. The mutation is a
+    /// [`StreamRequest`](super::stream::StreamRequest).
+    Stream,
 }
 
 impl PeerRequestKind {
@@ -187,6 +190,9 @@ pub enum ReplyKind {
         /// The key's version in the replica's open batch, or zero.
         pending: Version,
     },
+    /// The accompanying mutation is a [`StreamReply`](super::stream::StreamReply). There is none if the
+    /// replica may be incomplete.
+    Streamed,
 }
 
 /// A [`Message`] with the archive of its mutation, or nothing for none.

@@ -55,6 +55,7 @@ pub mod preamble;
 pub mod pubsub;
 #[cfg(test)]
 mod samples;
+pub mod stream;
 
 /// The latest inter-node protocol version that this build supports.
 pub const VERSION: u16 = 27;
@@ -94,6 +95,9 @@ pub const VERSION_CLIENTS: u16 = 27;
 
 /// The first version in which one replica reports the expiry of a key to all members.
 pub const VERSION_EXPIRIES: u16 = 27;
+
+/// The first version in which anti-entropy can read the log of a peer.
+pub const VERSION_STREAMS: u16 = 27;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.

@@ -18,8 +18,12 @@ use super::message::{
 };
 use super::ports::{NodePorts, PortAnnouncement, PortSet};
 use super::preamble::Preamble;
+use super::stream::{
+    LogCursor, Sample, StreamAction, StreamReply, StreamRequest, Survey, WantedRange,
+};
 use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::catalog::{self, Catalog, Delta};
+use crate::model::archive::{List, pack_all};
 use crate::model::mutation::{self, Mutation};
 use crate::model::time::WallTime;
 use crate::model::token::Token;
@@ -34,7 +38,7 @@ const VERSION_7: Version = Version { timestamp: Timestamp(7 << 16), node: NodeId
 const BALLOT: Ballot = Ballot { timestamp: 9 << 16, proposer: 3 };
 const STAMP: Stamp = Stamp { epoch: 5, hash: 6 };
 
-pub(super) const REQUEST_KINDS: [PeerRequestKind; 11] = {
+pub(super) const REQUEST_KINDS: [PeerRequestKind; 12] = {
     use PeerRequestKind::*;
     [
         Write,
@@ -48,6 +52,7 @@ pub(super) const REQUEST_KINDS: [PeerRequestKind; 11] = {
         Heads,
         Slots,
         ReadLong,
+        Stream,
     ]
 };
 
@@ -129,7 +134,7 @@ fn peer_requests() -> Vec<Vec<u8>> {
     REQUEST_KINDS.map(push).to_vec()
 }
 
-pub(super) fn reply_kinds() -> [ReplyKind; 14] {
+pub(super) fn reply_kinds() -> [ReplyKind; 15] {
     let written = |leadership| ReplyKind::Written { replaced: true, leadership };
     [
         written(Leadership::None),
@@ -146,6 +151,7 @@ pub(super) fn reply_kinds() -> [ReplyKind; 14] {
         ReplyKind::Slots,
         ReplyKind::Omitted { version: VERSION_7 },
         ReplyKind::Long { pending: VERSION_7 },
+        ReplyKind::Streamed,
     ]
 }
 
@@ -273,6 +279,24 @@ fn clients() -> Vec<Vec<u8>> {
     vec![Call::Clients(Box::new(command)).encode(6), CallReply::Clients(selected).encode(6)]
 }
 
+fn streams() -> Vec<Vec<u8>> {
+    let (mut ranges, mut samples, mut records) = (Vec::new(), Vec::new(), Vec::new());
+    pack_all(&mut ranges, [WantedRange { first: Token(3), last: Token(9), epoch: 4 }]);
+    let sample =
+        Sample { token: Token(5), version: VERSION_7, cursor: LogCursor(6), preceding_bytes: 2 };
+    pack_all(&mut samples, [sample]);
+    pack_all(&mut records, [Mutation::new(b"key", Some(b"value"), VERSION_7)]);
+    let request = |action| StreamRequest { action, ranges: List::new(&ranges) }.encode(Token(3));
+    let survey = Survey { record_count: 1, bytes: 7, end: LogCursor(8) };
+    let encodings = [
+        request(StreamAction::Survey(2)),
+        request(StreamAction::Read(LogCursor(6), LogCursor(8))),
+        StreamReply::Survey(survey, List::new(&samples)).encode(),
+        StreamReply::Records(LogCursor(7), List::new(&records)).encode(),
+    ];
+    encodings.map(|it| it.to_vec()).into()
+}
+
 fn samples() -> String {
     let mut frame = Vec::new();
     FrameWriter::default().write(Kind::Call, 5, b"body", &mut frame);
@@ -299,6 +323,7 @@ fn samples() -> String {
         ("barrier", barriers()),
         ("clients", clients()),
         ("flushdb", database_flushes()),
+        ("stream", streams()),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

@@ -46,6 +46,8 @@ const LOSSES_FILE: &str = "losses";
 
 /// Slots per anti-entropy section. A node that holds all slots compares 64 sections with each peer.
 const SECTION_SLOTS: u16 = 256;
+/// Fewer missing records are fetched with random reads in well under a second.
+const STREAM_COUNT_MIN: u64 = 2_048;
 
 /// Cluster state shared by all cores of a node.
 pub(crate) struct ClusterNode {
@@ -257,6 +259,7 @@ impl ClusterNode {
             seed: random_u64(),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
+            stream_count_min: Some(STREAM_COUNT_MIN),
             shared_load_min: options.shared_load_min.map_or(usize::MAX, usize::from),
             migration_rate: options.repair_bandwidth,
         }

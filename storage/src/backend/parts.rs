@@ -10,6 +10,7 @@ pub use std::time::Duration;
 pub use bytes::Bytes;
 pub use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 pub use gridkv_cluster::model::edits::Edits;
+pub use gridkv_cluster::wire::stream::{LogCursor, Sample, Survey};
 pub use gridkv_cluster::{
     Instant, Mutation, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };

@@ -13,7 +13,7 @@
 //! | `log` | appends, group commit, segment files, the ledger |
 //! | `admission` | the claim of each write on scarce disk space and memory |
 //! | `dirty` | logging changes as deltas, and the records that depend on them |
-//! | `index` | the location of each key's record, in 26 bytes per key |
+//! | `index` | the location of each key's record, in 29 bytes per key |
 //! | `replication` | the replication interface: tombstones, full mutations |
 //! | `heads` | the consensus state of each slot |
 //! | `purge` | purging the records of slots that have moved away |
@@ -24,6 +24,7 @@
 //! | `eviction` | deleting keys at the memory limit |
 //! | `scrub` | periodically reading all data to detect corruption |
 //! | `scan_reads` | read-ahead for scans, in WAL order |
+//! | `stream` | reading the newest records in WAL order, for another replica |
 //!
 //! # Invariants
 //!
@@ -61,6 +62,7 @@ mod replication;
 mod scan_reads;
 mod scrub;
 mod store;
+mod stream;
 
 #[cfg(test)]
 mod crash;
@@ -154,6 +156,7 @@ pub struct FileStorage<D> {
     spare_edits: Edits,
     reads: Reads,
     scan_reads: ScanReads,
+    chunks: stream::Chunks,
     compaction: Compaction,
     evictor: Evictor,
     scrub: Scrub,
@@ -365,7 +368,11 @@ impl<D: Disk> FileStorage<D> {
             is_hidden: is_hidden(mutation.key),
         };
         self.cache.before_write(token, mutation.key, self.log.appended());
-        if is_dead {
+        // Repairs come in bulk, and would displace the records of clients.
+        if is_dead
+            || (priority == Priority::Repair
+                && self.cache.find_record(token, mutation.key).is_none())
+        {
             self.cache.remove_record(token, mutation.key);
         } else {
             self.cache.put_record(token, mutation, now);
@@ -377,6 +384,11 @@ impl<D: Disk> FileStorage<D> {
         }
         self.drop_dirty(token, key_id);
         let previous = self.index.put(key_id, &meta);
+        if !is_dead
+            && previous.is_none_or(|it| it.is_tombstone || it.location.file != location.file)
+        {
+            self.log.list_key(token, mutation.key, location);
+        }
         previous.iter().for_each(|previous| self.mark_dead(previous));
         self.mark_live(&meta);
         Ok(previous)
@@ -612,6 +624,8 @@ impl<D: Disk> FileStorage<D> {
                 self.complete_scrub(&result, completion.buffer);
             } else if self.scan_reads.owns_op(id) {
                 self.complete_chunk(id, &result, completion.buffer);
+            } else if self.chunks.owns_op(id) {
+                self.complete_stream_read(id, &result, completion.buffer);
             } else if self.reads.owns_op(id) {
                 self.complete_read(id, &result, completion.buffer);
             } else {
@@ -651,8 +665,12 @@ impl<D: Disk> FileStorage<D> {
             return format::read_key(staged);
         }
         let token = self.range.token_at(key_id.position)?;
+        let is_match = |key: &&[u8]| self.key_id(self.token_key.token(key), key) == key_id;
         let cached = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
-        cached.or_else(|| self.scan_reads.key(key_id))
+        cached.or_else(|| self.scan_reads.key(key_id)).or_else(|| {
+            let Location { file, offset } = meta.location;
+            self.log.key_list(file)?.candidates(token, offset).find(is_match)
+        })
     }
 }
 

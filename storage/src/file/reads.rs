@@ -508,7 +508,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     pub(super) fn is_reading(&self) -> bool {
-        !self.reads.in_flight.is_empty() || self.scan_reads.is_reading()
+        !self.reads.in_flight.is_empty() || self.scan_reads.is_reading() || self.chunks.is_reading()
     }
 }
 

@@ -3,6 +3,7 @@
 
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange};
 use gridkv_cluster::model::token::hidden::OWNER_BYTES_UNIT;
+use gridkv_cluster::wire::stream::{LogCursor, Sample, Survey};
 use gridkv_cluster::{Mutation, Token, TokenKey, Version, WallTime};
 
 use super::index::{KeyId, RecordMeta};
@@ -122,6 +123,20 @@ impl<D: Disk> Replicable for FileStorage<D> {
         self.scan_records(from, budget, &mut may_be_owner, visit)
     }
 
+    fn survey_log(&mut self, filter: &dyn Fn(Token) -> bool) -> (Survey, Vec<Sample>) {
+        self.survey(filter)
+    }
+
+    fn scan_log(
+        &mut self,
+        from: LogCursor,
+        end: LogCursor,
+        filter: &dyn Fn(Token) -> bool,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<LogCursor> {
+        self.stream((from, end), filter, visit)
+    }
+
     fn scan_versions(
         &self,
         span: TokenRange,
@@ -225,7 +240,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
 
 impl<D: Disk> FileStorage<D> {
     /// Returns false for a corrupt record, and for a tombstone that is only waiting to be dropped.
-    fn is_replicable(&self, meta: &RecordMeta) -> bool {
+    pub(super) fn is_replicable(&self, meta: &RecordMeta) -> bool {
         let is_transient = meta.is_tombstone && self.tombstones == Tombstones::Drop;
         !is_transient && !self.damaged_locations.contains(&meta.location)
     }

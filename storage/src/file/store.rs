@@ -292,6 +292,7 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn release(&mut self, ticket: Ticket) {
+        self.chunks.release(ticket);
         if !self.scan_reads.release(ticket, self.log.now()) {
             self.release_loaded(ticket);
         }
@@ -310,6 +311,7 @@ impl<D: Disk> Log for FileStorage<D> {
         self.compact();
         self.scrub();
         self.advance_scans();
+        self.chunks.expire(now);
         self.cache.tick(now);
         if self.is_reclaiming_memory {
             self.reclaim_memory(0, self.now);
@@ -454,7 +456,7 @@ impl<D: Disk> Log for FileStorage<D> {
             dirty_bytes: self.dirty.memory_bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
-                + self.scan_reads.memory_bytes() as u64,
+                + (self.scan_reads.memory_bytes() + self.chunks.memory_bytes()) as u64,
             failed_count: u64::from(self.log.has_failed()),
             full_count: u64::from(self.log.is_full()),
             ..self.log.counters
@@ -472,6 +474,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     ) -> Step<Option<Token>> {
         self.now = now;
         let Some(from) = self.scan_start(from) else { return Step::Done(None) };
+        self.scan_reads.touch(from, self.log.now());
         let budget = budget.min(SCAN_LOADS_MAX);
         let mut items = Vec::new();
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {

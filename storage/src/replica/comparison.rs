@@ -5,14 +5,16 @@
 //! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
 use gridkv_cluster::anti_entropy::{Stalled, TokenRange, Versions, compare};
+use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
 use gridkv_cluster::wire::anti_entropy::VERSION_COUNT_MAX;
 use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, RecordsWriter, Summary};
-use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+use gridkv_cluster::wire::stream::{StreamAction, StreamReply, StreamRequest, find_range};
 use gridkv_cluster::{Mutation, Token, Version};
 
 use super::store::WaitReason;
-use crate::backend::{Step, Storage};
+use crate::backend::{Stats, Step, Storage};
 
 /// Approximate maximum number of entries examined for one reply.
 const EXAMINED_MAX: usize = 32 << 10;
@@ -58,6 +60,11 @@ pub(super) fn handle(
     let fail = || {
         respond(ReplyKind::Refused { epoch: context.view.epoch(), reason: Reason::Failed }, None)
     };
+    if peer_request.kind == PeerRequestKind::Stream {
+        let Ok(query) = StreamRequest::decode(mutation) else { return fail() };
+        let reply = is_complete.then(|| stream(store, context, peer_request, query)).transpose()?;
+        return respond(ReplyKind::Streamed, reply);
+    }
     let Ok(query) = ComparisonRequest::decode(mutation) else { return fail() };
     let response = match &query.summary {
         Summary::Digest(remote) => {
@@ -73,6 +80,39 @@ pub(super) fn handle(
         }
     };
     respond(ReplyKind::Compared { is_complete }, Some(response))
+}
+
+/// Surveys or reads the log, for those of the wanted slots whose replica is complete and in the same epoch.
+fn stream(
+    store: &mut dyn Storage,
+    context: &Context<'_>,
+    peer_request: PeerRequest,
+    query: StreamRequest<'_>,
+) -> Result<rkyv::util::AlignedVec, WaitReason> {
+    let (ranges, mut list): (Vec<_>, _) = (query.ranges.iter().collect(), Vec::new());
+    let is_wanted = |token| {
+        find_range(&ranges, token).is_some_and(|range| {
+            let request = PeerRequest { epoch: range.epoch, ..peer_request };
+            admit_anti_entropy(context, request, token) == Ok(true)
+        })
+    };
+    let reply = match query.action {
+        StreamAction::Survey(count_min) => {
+            let Stats { key_count, hidden_count, tombstone_count, .. } = store.stats();
+            let is_large = key_count + hidden_count + tombstone_count >= count_min;
+            let (survey, samples) =
+                if is_large { store.survey_log(&is_wanted) } else { Default::default() };
+            pack_all(&mut list, samples);
+            StreamReply::Survey(survey, List::new(&list))
+        }
+        StreamAction::Read(from, end) => {
+            match store.scan_log(from, end, &is_wanted, &mut |it| it.pack(&mut list)) {
+                Step::Done(next) => StreamReply::Records(next, List::new(&list)),
+                Step::Loading(ticket) => return Err(WaitReason::Ticket(ticket)),
+            }
+        }
+    };
+    Ok(reply.encode())
 }
 
 /// Returns the peer's records that were deleted by tombstones which all replicas have since

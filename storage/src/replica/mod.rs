@@ -586,7 +586,7 @@ impl<S> ReplicaStore<S> {
         request: PeerRequest,
         mutation: &Mutation<'_>,
     ) -> Result<(quorum::Response, Option<LogPosition>), WaitReason> {
-        if request.kind == PeerRequestKind::Compare {
+        if matches!(request.kind, PeerRequestKind::Compare | PeerRequestKind::Stream) {
             let response = comparison::handle(&mut *self.store, context, token, request, mutation)?;
             return Ok((response, None));
         }

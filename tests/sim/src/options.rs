@@ -178,6 +178,8 @@ pub struct Options {
     /// Maximum number of slots in an anti-entropy section. Must be a power of two. With sections as
     /// small as those of real nodes, anti-entropy dominates the cost of a run.
     pub section_slots: u16,
+    /// True if anti-entropy reads the log of a peer as soon as it lacks one record of it.
+    pub has_streams: bool,
     /// The number of busy slots from which on they share batches.
     pub shared_load_min: usize,
     /// Size of a core's sync log, in bytes.
@@ -252,6 +254,7 @@ impl Options {
             quorum_timeout: draw_quorum_timeout(seed),
             repair_interval: Duration::from_secs(repair_seconds),
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
+            has_streams: stream(seed, "streams").usize(..4) == 0,
             shared_load_min: [0, 0, 2, 8][stream(seed, "sharing").usize(..4)],
             sync_log_bytes: if rng.bool() { 64 << 10 } else { 256 << 10 },
             cache_bytes_max: if rng.bool() { 16 << 10 } else { 1 << 20 },

@@ -119,6 +119,8 @@ pub struct ReplicationSetup {
     pub repair_interval: Duration,
     /// Maximum number of slots that are compared at a time. Must be a power of two.
     pub section_slots: u16,
+    /// See [`anti_entropy::Config::stream_count_min`].
+    pub stream_count_min: Option<u64>,
     /// Maximum rate at which records are fetched from peers, in bytes per second.
     pub migration_rate: Option<u64>,
     /// Size in bytes of the sync log, from which peers catch up on recent writes.
@@ -212,6 +214,7 @@ impl Replication {
             interval: setup.repair_interval,
             bytes_per_second: setup.migration_rate,
             section_slots: setup.section_slots,
+            stream_count_min: setup.stream_count_min,
         };
         let anti_entropy = AntiEntropy::new(repair_config, ranges, opened_at, seed);
         let mut replication = Self {

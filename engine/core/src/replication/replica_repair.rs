@@ -65,7 +65,8 @@ pub(super) fn request_token(
     request: &PeerRequest,
     mutation: &Mutation<'_>,
 ) -> Token {
-    let first = if request.kind == PeerRequestKind::Compare { first_token(mutation) } else { None };
+    let has_range = matches!(request.kind, PeerRequestKind::Compare | PeerRequestKind::Stream);
+    let first = if has_range { first_token(mutation) } else { None };
     first.unwrap_or_else(|| token_key.token(mutation.key))
 }
 

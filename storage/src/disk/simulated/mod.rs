@@ -89,6 +89,8 @@ pub struct Counts {
     pub sync_count: u64,
     /// Reads.
     pub read_count: u64,
+    /// Their total size, in bytes.
+    pub read_bytes: u64,
     /// Reads that blocked the caller.
     pub blocking_read_count: u64,
     /// Removals.

@@ -442,7 +442,7 @@ impl DiskState {
         }
     }
 
-    const fn count(&mut self, op: &Op) {
+    fn count(&mut self, op: &Op) {
         let counts = &mut self.counts;
         let count = match op {
             Op::Create { .. } => &mut counts.create_count,
@@ -453,6 +453,9 @@ impl DiskState {
             Op::Delete { .. } => &mut counts.delete_count,
         };
         *count += 1;
+        if let Op::Read { buffer, .. } = &op {
+            counts.read_bytes += buffer.len() as u64;
+        }
     }
 
     /// Returns true with the given probability.

@@ -76,6 +76,9 @@ impl<D: Disk> FileStorage<D> {
         }
         let copied = self.log.append(&append).map(|to| {
             self.compacted_bytes += record.bytes as u64;
+            if append.kind == Kind::Value {
+                self.log.list_key(token, mutation.key, to);
+            }
             if let Some(meta) = meta {
                 self.relocate(key_id, meta, append.mutation, to);
             }

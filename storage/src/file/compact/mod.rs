@@ -601,16 +601,17 @@ fn retained_bytes(number: FileId, file: &FileMeta, oldest_segments: &OldestSegme
 }
 
 /// Returns the bytes reclaimed by copying `retained` bytes out of a sealed file. The table of
-/// contents and the slack that was too small for another record are excluded, because the next file
-/// needs them again. Otherwise a WAL with only live records would be compacted forever.
+/// contents, the key list and the slack that was too small for another record are excluded, because
+/// the next file needs them again. Otherwise a WAL with only live records would be compacted forever.
 fn gain(file: &FileMeta, retained: u64, counts_tail: bool) -> u64 {
     let file_bytes = u64::from(file.bytes);
     if retained == 0 {
         return file_bytes;
     }
     let unused = file_bytes.saturating_sub(u64::from(file.data_end));
-    // The segment was closed early, at a restart or for a snapshot.
-    let unused_tail = if counts_tail && unused * 2 > file_bytes { unused } else { 0 };
+    // The segment was closed early, at a restart or for a snapshot. In a full one, the table of contents and
+    // the key list take little more than half at most.
+    let unused_tail = if counts_tail && unused * 8 > file_bytes * 5 { unused } else { 0 };
     let records = u64::from(file.data_end).saturating_sub(DATA_START as u64);
     records.saturating_sub(retained) + unused_tail
 }

@@ -66,6 +66,7 @@ impl<D: Disk> FileStorage<D> {
         let append =
             Append { kind: Kind::Value, origin: None, mutation, token, fingerprint, priority };
         let location = self.log.append_admitted(&append);
+        self.log.list_key(token, &dirty.key, location);
         let meta = RecordMeta { location, payload_bytes: size_u32(payload), ..dirty.meta };
         if priority != Priority::Compaction {
             self.log.count_client_record(record_bytes(payload));

@@ -3,8 +3,8 @@
 //! ```text
 //!  0         4096      8192                                                    file size
 //!  +---------+---------+--------+-- ... --+--------+- - - - -+----------+---------+
-//!  | segment | header  | commit |         | commit |  zeros  | table of | trailer |
-//!  | header  | copy    |        |         |        |         | contents |         |
+//!  | segment | header  | commit |         | commit | key list| table of | trailer |
+//!  | header  | copy    |        |         |        | or zeros| contents |         |
 //!  +---------+---------+--------+-- ... --+--------+- - - - -+----------+---------+
 //!
 //!  segment header                   0        8        16       20       24
@@ -75,6 +75,7 @@
 //! The trailer counts the purge records, because recovery must load them first.
 
 pub(crate) mod attachments;
+pub(crate) mod key_list;
 pub(crate) mod ledger;
 mod offsets;
 pub(crate) mod toc;
@@ -541,6 +542,13 @@ pub(crate) fn peek_record(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let key = read_key(bytes)?;
     let (_, end) = record_ends(bytes);
     (end <= bytes.len()).then(|| (key, end.next_multiple_of(GRANULE_BYTES)))
+}
+
+/// Returns the unverified size of the record that `bytes` start with, or `None` if they start with padding.
+pub(crate) fn peek_record_bytes(bytes: &[u8]) -> Option<usize> {
+    let header =
+        bytes.get(..RECORD_HEADER_BYTES).filter(|it| u32_at(it, record::SIZE_AND_KIND) != 0)?;
+    Some(record_ends(header).1.next_multiple_of(GRANULE_BYTES))
 }
 
 /// An entry in a segment's table of contents: what the index needs to know about a record.

@@ -18,7 +18,7 @@ pub(crate) struct LoadBatch {
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) entries: Vec<Entry>,
-    /// The extras of the entries that have one, in the same order.
+    /// The extras of the entries, in the same order.
     pub(super) extras: Vec<Extra>,
 }
 
@@ -46,10 +46,9 @@ impl LoadBatch {
     // Recovery calls this for every record. Inlining keeps the record in registers.
     #[inline(always)]
     pub(crate) fn add(&mut self, key_id: KeyId, meta: &RecordMeta) {
-        let (entry, extra) = Entry::new(SortKey::new(key_id), meta);
-        let group = &mut self.groups[(key_id.position >> (64 - ROOT_BITS)) as usize];
-        group.entries.push(entry);
-        group.extras.extend(extra);
+        let Group { entries, extras } =
+            &mut self.groups[(key_id.position >> (64 - ROOT_BITS)) as usize];
+        entries.push(Entry::new(SortKey::new(key_id), meta, |it| extras.push(it)));
         self.len += 1;
     }
 
@@ -61,6 +60,18 @@ impl LoadBatch {
 }
 
 impl Group {
+    pub(super) fn clear(&mut self) {
+        self.entries.clear();
+        self.extras.clear();
+    }
+
+    /// Appends an entry, and makes it the owner of its extras.
+    #[inline]
+    pub(super) fn push(&mut self, entry: &Entry, extras: &[Extra]) {
+        extras.iter().for_each(|it| self.extras.push(it.with_owner(self.entries.len())));
+        self.entries.push(*entry);
+    }
+
     /// Fills this group with the newest record of each key in `unsorted`, in sorted order. If two
     /// records have the same version, the later one wins.
     pub(super) fn fill_sorted(
@@ -71,33 +82,31 @@ impl Group {
     ) {
         unsorted.sort_indices(order);
         let extra_indices = unsorted.extra_indices();
-        let extra_of = |at: usize| {
-            unsorted.entries[at].has_extra().then(|| &unsorted.extras[extra_indices[at] as usize])
+        let extras_of = |at: usize| {
+            let start = extra_indices.get(at).map_or(0, |it| *it as usize);
+            &unsorted.extras[start..start + unsorted.entries[at].extra_count()]
         };
-        self.entries.clear();
-        self.extras.clear();
+        self.clear();
         let mask = unsorted.index_mask();
         let mut latest: Option<usize> = None;
         for at in order.iter().map(|element| (element & mask) as usize) {
             let entry = &unsorted.entries[at];
-            let extra = extra_of(at);
+            let extras = extras_of(at);
             if let Some(latest) = latest
                 && unsorted.entries[latest].sort_key() == entry.sort_key()
             {
-                let previous = unsorted.entries[latest].unpack(extra_of(latest));
-                if entry.unpack(extra).version < previous.version {
+                let previous = unsorted.entries[latest].unpack(extras_of(latest));
+                if entry.unpack(extras).version < previous.version {
                     continue;
                 }
                 // Report the older record as if it had been inserted and then replaced.
                 notify(MergeEvent::Added(&previous));
                 notify(MergeEvent::Superseded(&previous));
-                if self.entries.pop().is_some_and(|entry| entry.has_extra()) {
-                    self.extras.pop();
-                }
+                self.entries.pop();
+                self.extras.truncate(self.extras.len() - extras_of(latest).len());
             }
             latest = Some(at);
-            self.entries.push(*entry);
-            self.extras.extend(extra.copied());
+            self.push(entry, extras);
         }
         assert_eq!(self.entries.is_empty(), order.is_empty(), "each key has a newest record");
     }
@@ -133,11 +142,11 @@ impl Group {
         let mut count = 0;
         let extra_index_of = |entry: &Entry| {
             let extra_index = count;
-            count += u32::from(entry.has_extra());
+            count += entry.extra_count() as u32;
             extra_index
         };
         let indices = self.entries.iter().map(extra_index_of).collect();
-        assert_eq!(count as usize, self.extras.len(), "every flagged entry has an extra");
+        assert_eq!(count as usize, self.extras.len(), "each entry has its extras");
         indices
     }
 }

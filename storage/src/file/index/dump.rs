@@ -3,7 +3,7 @@
 //! ```text
 //!  0        4          8         12     16
 //!  +--------+----------+---------+------+------------------+-----------------+
-//!  | depth  | entries  | extras  | zero | entries, 26 each | extras, 40 each |
+//!  | depth  | entries  | extras  | zero | entries, 26 each | extras, 8 each  |
 //!  +--------+----------+---------+------+------------------+-----------------+
 //! ```
 //!
@@ -12,15 +12,14 @@
 //! position space. A dump is invalid if the partitions do not tile that space, or if entries are
 //! unsorted or outside their partition's prefix.
 
-use super::entry::{ENTRY_BYTES, EXTRA_BYTES, Entry, Extra, ROOT_BITS};
+use super::entry::{
+    ENTRY_BYTES, EXTRA_BYTES, EXTRA_COUNT_MAX, Entry, Extra, OWNER_COUNT_MAX, ROOT_BITS,
+};
 use super::partition::Partition;
 use super::{DEPTH_MAX, Index};
 use crate::file::format::u32_at;
 
 const HEADER_BYTES: usize = 16;
-/// Maximum number of entries per partition in a valid dump. It bounds the memory allocated before
-/// the dump is verified.
-const COUNT_MAX: usize = 1 << 16;
 
 impl Index {
     pub(crate) fn dump_bytes(&self) -> u64 {
@@ -78,8 +77,8 @@ impl DumpReader {
             let entry_count = u32_at(unparsed, 4) as usize;
             let extra_count = u32_at(unparsed, 8) as usize;
             let is_plausible = (ROOT_BITS as u8..=DEPTH_MAX).contains(&depth)
-                && entry_count <= COUNT_MAX
-                && extra_count <= entry_count;
+                && entry_count <= OWNER_COUNT_MAX
+                && extra_count <= entry_count * EXTRA_COUNT_MAX;
             if !is_plausible {
                 return None;
             }

@@ -3,18 +3,20 @@
 //! ```text
 //!            63                                 8 7              0
 //!  word 0    position, without its first byte     fingerprint, high
-//!            63 62                                     4 3       0
-//!  word 1    h  timestamp                                fingerprint, middle
+//!            63 62 61                                  4 3       0
+//!  word 1    h  x  timestamp                             fingerprint, middle
 //!            63      45 44          22 21         8 7     2 1 0
-//!  word 2    file       granule        payload      node    t e
+//!  word 2    file       granule        payload      node    t w
 //!            15                     0
 //!  half      fingerprint, low
 //! ```
 //!
-//! The first byte of the position is implied by the entry's partition. `t` marks a tombstone. `e`
-//! marks an entry with an [`Extra`], which holds the fields that do not fit: an expiry, a payload
-//! of 16 KiB or more, a node id of 64 or more, a timestamp after the year 2200, or an offset of
-//! 64 MiB or more. Entries are ordered by position, then by fingerprint. `h` marks a hidden record.
+//! The first byte of the position is implied by the entry's partition. `t` marks a tombstone, and `h` a
+//! hidden record. Entries are ordered by position, then by fingerprint.
+//!
+//! Further fields are in [extras](Extra) of 8 bytes. `x` marks an entry that has one for its expiry. `w`
+//! marks a *wide* entry, which has three for fields that do not fit: a payload of 16 KiB or more, a node id
+//! of 64 or more, a timestamp after the year 2100, or an offset of 64 MiB or more.
 //!
 //! # Collision probability
 //!
@@ -30,8 +32,12 @@ use crate::file::format::{self, GRANULE_BYTES, SEGMENT_BYTES_MAX, u64_at};
 
 /// Size of an entry, both in a dump and in memory.
 pub(super) const ENTRY_BYTES: usize = 26;
-/// Size of an extra in a dump.
-pub(super) const EXTRA_BYTES: usize = 40;
+/// The same for an extra.
+pub(super) const EXTRA_BYTES: usize = 8;
+/// The number of extras that one entry can have.
+pub(super) const EXTRA_COUNT_MAX: usize = 1 + WIDE_EXTRA_COUNT;
+/// The number of entries in one array that extras can tell apart.
+pub(super) const OWNER_COUNT_MAX: usize = 1 << (u64::BITS - OWNER_SHIFT);
 
 /// Number of leading position bits that entries do not store.
 pub(super) const ROOT_BITS: u32 = 8;
@@ -60,8 +66,16 @@ const PAYLOAD_MASK: u64 = (1 << PAYLOAD_BITS) - 1;
 const NODE_SHIFT: u32 = 2;
 const NODE_MASK: u64 = (1 << NODE_BITS) - 1;
 const TOMBSTONE: u64 = 2;
-const HAS_EXTRA: u64 = 1;
+const WIDE: u64 = 1;
 const HIDDEN: u64 = 1 << 63;
+const EXPIRES: u64 = 1 << 62;
+const TIMESTAMP_BITS: u32 = 62 - TIMESTAMP_SHIFT;
+
+const FIELD_BITS: u32 = 48;
+const FIELD_MASK: u64 = (1 << FIELD_BITS) - 1;
+const PENDING: u64 = 1 << FIELD_BITS;
+const OWNER_SHIFT: u32 = FIELD_BITS + 1;
+const WIDE_EXTRA_COUNT: usize = 3;
 
 /// Maximum number of files that entries can refer to.
 pub(crate) const FILE_COUNT_MAX: u32 = 1 << FILE_BITS;
@@ -69,6 +83,7 @@ pub(crate) const FILE_COUNT_MAX: u32 = 1 << FILE_BITS;
 const _: () = assert!(size_of::<Entry>() == ENTRY_BYTES);
 const _: () = assert!(HIGH_BITS + MIDDLE_BITS + LOW_BITS == FINGERPRINT_BITS);
 const _: () = assert!(format::FINGERPRINT_BITS <= FINGERPRINT_BITS);
+const _: () = assert!(WallTime::MAX.as_millis() <= FIELD_MASK);
 const _: () = assert!(FILE_SHIFT + FILE_BITS == u64::BITS);
 const _: () = assert!(SEGMENT_BYTES_MAX <= (GRANULE_MASK as usize + 1) * GRANULE_BYTES);
 
@@ -121,14 +136,13 @@ impl RecordMeta {
         format::record_bytes(self.payload_bytes as usize) as u64
     }
 
-    /// Returns true if all fields fit into an entry, so that no extra is needed.
+    /// Returns true if a field other than the expiry does not fit into an entry.
     #[inline]
-    fn fits_inline(&self) -> bool {
-        self.expires_at.is_none()
-            && self.location.offset_high() == 0
-            && u64::from(self.payload_bytes) <= PAYLOAD_MASK
-            && u64::from(self.version.node.0) <= NODE_MASK
-            && self.version.timestamp.0 >> (63 - TIMESTAMP_SHIFT) == 0
+    fn is_wide(&self) -> bool {
+        self.location.offset_high() > 0
+            || u64::from(self.payload_bytes) > PAYLOAD_MASK
+            || u64::from(self.version.node.0) > NODE_MASK
+            || self.version.timestamp.0 >> TIMESTAMP_BITS != 0
     }
 }
 
@@ -162,16 +176,50 @@ impl SortKey {
     }
 }
 
-/// Overflow storage for the fields that do not fit into an entry.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Extra {
-    pub(super) sort_key: SortKey,
-    version: Version,
-    expires_at: Option<WallTime>,
-    payload_bytes: u32,
-    /// True if the value has been freed, so that it no longer needs to expire.
-    is_value_freed: bool,
-    offset_high: u8,
+/// A field that does not fit into its entry, which is its *owner*.
+///
+/// ```text
+///  63                       49 48 47      0
+///  array index of the owner    p  field
+/// ```
+///
+/// `p` marks an expiry that is pending, because the value has not been freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Extra(u64);
+
+impl Extra {
+    #[inline]
+    pub(super) const fn owner(self) -> usize {
+        (self.0 >> OWNER_SHIFT) as usize
+    }
+
+    /// Returns it for an owner that has moved by `distance` in its array.
+    #[inline]
+    pub(super) const fn moved(self, distance: isize) -> Self {
+        Self(self.0.wrapping_add_signed((distance as i64) << OWNER_SHIFT))
+    }
+
+    #[inline]
+    pub(super) const fn with_owner(self, at: usize) -> Self {
+        Self(self.0 & (PENDING | FIELD_MASK) | (at as u64) << OWNER_SHIFT)
+    }
+
+    #[inline]
+    pub(super) fn pending_expiry(self) -> Option<WallTime> {
+        (self.0 & PENDING != 0).then(|| WallTime::from_millis(self.field()))
+    }
+
+    const fn field(self) -> u64 {
+        self.0 & FIELD_MASK
+    }
+
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0.to_le_bytes());
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        Self(u64_at(bytes, 0))
+    }
 }
 
 /// The packed metadata of a record. See the module documentation for its layout.
@@ -179,32 +227,32 @@ pub(super) struct Extra {
 pub(super) struct Entry([u8; ENTRY_BYTES]);
 
 impl Entry {
-    /// Placeholder for an entry that is about to be written.
-    pub(super) const ZERO: Self = Self([0; ENTRY_BYTES]);
-
-    /// Packs a record's metadata into an entry and, if it does not fit, an extra.
+    /// Packs a record's metadata, and passes each extra to `add_extra`. Those have no owner yet.
     // Inlined for the same reason as its caller, `LoadBatch::add`.
     #[inline(always)]
-    pub(super) fn new(sort_key: SortKey, meta: &RecordMeta) -> (Self, Option<Extra>) {
+    pub(super) fn new(
+        sort_key: SortKey,
+        meta: &RecordMeta,
+        mut add_extra: impl FnMut(Extra),
+    ) -> Self {
+        let Version { timestamp: Timestamp(timestamp), node: NodeId(node) } = meta.version;
         let mut word1 = u64::from(sort_key.low >> LOW_BITS);
         word1 |= if meta.is_hidden { HIDDEN } else { 0 };
         let mut word2 = location_bits(meta.location);
         word2 |= if meta.is_tombstone { TOMBSTONE } else { 0 };
-        let mut extra = None;
-        if meta.fits_inline() {
-            word1 |= meta.version.timestamp.0 << TIMESTAMP_SHIFT;
-            word2 |= u64::from(meta.payload_bytes) << PAYLOAD_SHIFT
-                | u64::from(meta.version.node.0) << NODE_SHIFT;
+        if let Some(expires_at) = meta.expires_at {
+            word1 |= EXPIRES;
+            add_extra(Extra(expires_at.as_millis() | if meta.is_tombstone { 0 } else { PENDING }));
+        }
+        if meta.is_wide() {
+            word2 |= WIDE;
+            let offset_high = u64::from(meta.location.offset_high());
+            add_extra(Extra(timestamp & FIELD_MASK));
+            add_extra(Extra(timestamp >> FIELD_BITS << 16 | u64::from(node)));
+            add_extra(Extra(offset_high << 32 | u64::from(meta.payload_bytes)));
         } else {
-            word2 |= HAS_EXTRA;
-            extra = Some(Extra {
-                sort_key,
-                version: meta.version,
-                expires_at: meta.expires_at,
-                payload_bytes: meta.payload_bytes,
-                is_value_freed: meta.is_tombstone,
-                offset_high: meta.location.offset_high(),
-            });
+            word1 |= timestamp << TIMESTAMP_SHIFT;
+            word2 |= u64::from(meta.payload_bytes) << PAYLOAD_SHIFT | u64::from(node) << NODE_SHIFT;
         }
         let mut bytes = [0; ENTRY_BYTES];
         bytes[..8].copy_from_slice(&sort_key.high.to_le_bytes());
@@ -212,7 +260,7 @@ impl Entry {
         bytes[16..24].copy_from_slice(&word2.to_le_bytes());
         #[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
         bytes[24..].copy_from_slice(&(sort_key.low as u16).to_le_bytes());
-        (Self(bytes), extra)
+        Self(bytes)
     }
 
     #[inline]
@@ -228,8 +276,13 @@ impl Entry {
     }
 
     #[inline]
-    pub(super) fn has_extra(&self) -> bool {
-        self.word(2) & HAS_EXTRA != 0
+    fn is_wide(&self) -> bool {
+        self.word(2) & WIDE != 0
+    }
+
+    #[inline]
+    pub(super) fn extra_count(&self) -> usize {
+        usize::from(self.word(1) & EXPIRES != 0) + usize::from(self.is_wide()) * WIDE_EXTRA_COUNT
     }
 
     /// Returns the location, without the high bits of its offset.
@@ -252,9 +305,9 @@ impl Entry {
     /// entry has or would need an extra.
     #[inline]
     pub(super) fn set_version(&mut self, Version { timestamp, node }: Version) -> bool {
-        let fits = !self.has_extra()
+        let fits = self.extra_count() == 0
             && self.word(2) >> NODE_SHIFT & NODE_MASK == u64::from(node.0)
-            && timestamp.0 >> (63 - TIMESTAMP_SHIFT) == 0;
+            && timestamp.0 >> TIMESTAMP_BITS == 0;
         if fits {
             let word = self.word(1) & (HIDDEN | MIDDLE_MASK) | timestamp.0 << TIMESTAMP_SHIFT;
             self.0[8..16].copy_from_slice(&word.to_le_bytes());
@@ -262,30 +315,32 @@ impl Entry {
         fits
     }
 
+    /// Returns the metadata. `extras` must start with those of the entry.
     #[inline]
-    pub(super) fn unpack(&self, extra: Option<&Extra>) -> RecordMeta {
-        let location = self.location();
-        let word2 = self.word(2);
-        let is_tombstone = word2 & TOMBSTONE != 0;
-        let is_hidden = self.word(1) & HIDDEN != 0;
-        if let Some(Extra { version, expires_at, payload_bytes, offset_high, .. }) = extra.copied()
-        {
-            let offset = location.offset | u32::from(offset_high) << OFFSET_BITS;
-            return RecordMeta {
-                location: Location { offset, ..location },
-                version,
-                expires_at,
-                payload_bytes,
-                is_tombstone,
-                is_hidden,
-            };
-        }
-        let version = Version {
-            timestamp: Timestamp((self.word(1) & !HIDDEN) >> TIMESTAMP_SHIFT),
-            node: NodeId((word2 >> NODE_SHIFT & NODE_MASK) as u16),
+    #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
+    pub(super) fn unpack(&self, extras: &[Extra]) -> RecordMeta {
+        let (word1, word2) = (self.word(1), self.word(2));
+        let has_expiry = word1 & EXPIRES != 0;
+        let mut meta = RecordMeta {
+            location: self.location(),
+            version: Version {
+                timestamp: Timestamp((word1 & !(HIDDEN | EXPIRES)) >> TIMESTAMP_SHIFT),
+                node: NodeId((word2 >> NODE_SHIFT & NODE_MASK) as u16),
+            },
+            expires_at: has_expiry.then(|| WallTime::from_millis(extras[0].field())),
+            payload_bytes: (word2 >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32,
+            is_tombstone: word2 & TOMBSTONE != 0,
+            is_hidden: word1 & HIDDEN != 0,
         };
-        let payload_bytes = (word2 >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
-        RecordMeta { location, version, expires_at: None, payload_bytes, is_tombstone, is_hidden }
+        if self.is_wide() {
+            let [low, high, size] =
+                [0, 1, 2].map(|it| extras[usize::from(has_expiry) + it].field());
+            meta.version.timestamp = Timestamp(high >> 16 << FIELD_BITS | low);
+            meta.version.node = NodeId(high as u16);
+            meta.location.offset |= ((size >> 32) as u32) << OFFSET_BITS;
+            meta.payload_bytes = size as u32;
+        }
+        meta
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -305,40 +360,12 @@ fn location_bits(location: Location) -> u64 {
     u64::from(location.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
 }
 
-impl Extra {
-    pub(super) fn expires_at(&self) -> Option<WallTime> {
-        self.expires_at.filter(|_| !self.is_value_freed)
-    }
-
-    /// Appends five little-endian words: the high part of the sort key, the expiry (0 for none),
-    /// the timestamp, a packed word, and the payload size. The packed word has the node id at
-    /// bit 0, `is_value_freed` at bit 16, `offset_high` at bit 24 and the low part of the sort key
-    /// at bit 32.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let packed = u64::from(self.version.node.0)
-            | u64::from(self.is_value_freed) << 16
-            | u64::from(self.offset_high) << 24
-            | u64::from(self.sort_key.low) << 32;
-        out.extend_from_slice(&self.sort_key.high.to_le_bytes());
-        out.extend_from_slice(&self.expires_at.map_or(0, WallTime::as_millis).to_le_bytes());
-        out.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
-        out.extend_from_slice(&packed.to_le_bytes());
-        out.extend_from_slice(&u64::from(self.payload_bytes).to_le_bytes());
-    }
-
-    #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
-    pub(super) fn decode(bytes: &[u8]) -> Self {
-        let (expires_at, packed) = (u64_at(bytes, 8), u64_at(bytes, 24));
-        Self {
-            sort_key: SortKey { high: u64_at(bytes, 0), low: (packed >> 32) as u32 },
-            version: Version {
-                timestamp: Timestamp(u64_at(bytes, 16)),
-                node: NodeId(packed as u16),
-            },
-            expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
-            payload_bytes: u64_at(bytes, 32) as u32,
-            is_value_freed: packed >> 16 & 1 == 1,
-            offset_high: (packed >> 24) as u8,
-        }
-    }
+/// Returns each entry with its extras, which follow each other in the order of the entries.
+pub(super) fn with_extras<'a>(
+    entries: &'a [Entry],
+    mut extras: &'a [Extra],
+) -> impl Iterator<Item = (&'a Entry, &'a [Extra])> {
+    entries.iter().map(move |entry| {
+        (entry, extras.split_off(..entry.extra_count()).expect("each entry has its extras"))
+    })
 }

@@ -286,6 +286,7 @@ impl Index {
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
         let position = |entry: &Entry| entry.sort_key().key_id(root).position;
+        let mut merged = Group::default();
         while let Some(first) = entries.first() {
             let number = self.trie.leaf(position(first));
             let partition = self.partitions.get_mut(number);
@@ -299,20 +300,18 @@ impl Index {
                 self.split(number, position(first), depth);
                 continue;
             }
-            let extra_count = batch.iter().filter(|entry| entry.has_extra()).count();
+            let extra_count = batch.iter().map(Entry::extra_count).sum();
             let batch_extras;
             (batch_extras, extras) = extras.split_at(extra_count);
             self.partition_bytes -= partition.bytes();
             let totals = &mut self.totals;
-            partition.merge(batch, batch_extras, &mut |event| {
+            partition.merge((batch, batch_extras), &mut merged, &mut |event| {
                 match &event {
                     MergeEvent::Added(meta) => totals.add(meta),
                     MergeEvent::Superseded(meta) => totals.subtract(meta),
                 }
                 notify(event);
             });
-            // Spare capacity counts towards the memory limit, which the keys may have just fitted.
-            partition.shrink();
             self.partition_bytes += partition.bytes();
             self.timestamp_max = self.timestamp_max.max(partition.timestamp_max());
             entries = &entries[count..];
@@ -321,7 +320,7 @@ impl Index {
     }
 
     /// Returns the maximum number of bytes by which a new key at `position` can grow the index,
-    /// excluding any extra.
+    /// excluding extras that its neighbors do not have.
     pub(crate) fn growth_bytes_max(&self, position: u64) -> u64 {
         let partition = self.partition(position);
         let Some(depth) = split_depth(partition) else { return partition.growth_bytes() };

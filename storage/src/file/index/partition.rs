@@ -7,10 +7,14 @@
 use std::ops::Range;
 
 use gridkv_cluster::{Timestamp, Version, WallTime};
+use smallvec::SmallVec;
 
 use super::DEPTH_MAX;
-use super::bulk_load::MergeEvent;
-use super::entry::{Entry, Extra, KeyId, Location, ROOT_BITS, RecordMeta, SortKey};
+use super::bulk_load::{Group, MergeEvent};
+use super::entry::{
+    EXTRA_COUNT_MAX, Entry, Extra, KeyId, Location, OWNER_COUNT_MAX, ROOT_BITS, RecordMeta,
+    SortKey, with_extras,
+};
 use crate::cpu::prefetch_line;
 use crate::table::heap::allocation_bytes;
 
@@ -61,7 +65,7 @@ impl Partition {
         extras: impl Iterator<Item = Extra>,
     ) -> Option<Self> {
         let mut partition = Self::new(position, depth);
-        partition.entries.reserve_exact(capacity_for(entries.len()));
+        partition.entries.reserve_exact(capacity_for::<Entry>(entries.len()));
         partition.entries.extend(entries);
         partition.extras.extend(extras);
         partition.extras.shrink_to_fit();
@@ -75,14 +79,15 @@ impl Partition {
     }
 
     fn is_consistent(&self, position: u64) -> bool {
-        let with_extra = self.entries.iter().filter(|entry| entry.has_extra());
+        let owners = self.entries.iter().enumerate();
+        let owners = owners.flat_map(|(at, entry)| std::iter::repeat_n(at, entry.extra_count()));
         let ends = [self.entries.first(), self.entries.last()].into_iter().flatten();
         let prefix = position << ROOT_BITS;
         let mut shared =
             ends.map(|entry| (entry.sort_key().high ^ prefix).leading_zeros() + ROOT_BITS);
         shared.all(|bits| bits >= u32::from(self.depth))
             && self.entries.is_sorted_by(|entry, next| entry.sort_key() < next.sort_key())
-            && with_extra.map(Entry::sort_key).eq(self.extras.iter().map(|extra| extra.sort_key))
+            && owners.eq(self.extras.iter().map(|extra| extra.owner()))
     }
 
     pub(super) const fn depth(&self) -> u8 {
@@ -101,7 +106,7 @@ impl Partition {
     }
 
     pub(super) fn metas(&self) -> impl Iterator<Item = RecordMeta> {
-        (0..self.len()).map(|at| self.meta(at))
+        with_extras(&self.entries, &self.extras).map(|(entry, extras)| entry.unpack(extras))
     }
 
     pub(super) fn extras(&self) -> &[Extra] {
@@ -212,18 +217,28 @@ impl Partition {
         if at < entries.len() && entries[at].sort_key() == sort_key { Ok(at) } else { Err(at) }
     }
 
-    fn extra_index(&self, sort_key: SortKey) -> Result<usize, usize> {
-        self.extras.binary_search_by_key(&sort_key, |extra| extra.sort_key)
+    /// Returns the number of extras of the entries before `at`.
+    #[inline]
+    fn extras_before(&self, at: usize) -> usize {
+        // Extras are spread evenly, so the guess is exact if every key has an expiry.
+        let mut count = at * self.extras.len() / self.entries.len().max(1);
+        while self.extras.get(count).is_some_and(|it| it.owner() < at) {
+            count += 1;
+        }
+        while count > 0 && self.extras[count - 1].owner() >= at {
+            count -= 1;
+        }
+        count
     }
 
     #[inline]
     pub(super) fn meta(&self, at: usize) -> RecordMeta {
         let entry = &self.entries[at];
-        if !entry.has_extra() {
-            return entry.unpack(None);
-        }
-        let index = self.extra_index(entry.sort_key()).expect("every flagged entry has an extra");
-        entry.unpack(Some(&self.extras[index]))
+        entry.unpack(if entry.extra_count() == 0 {
+            &[]
+        } else {
+            &self.extras[self.extras_before(at)..]
+        })
     }
 
     pub(super) fn set_location(&mut self, at: usize, location: Location) {
@@ -238,112 +253,105 @@ impl Partition {
     }
 
     pub(super) fn overwrite(&mut self, at: usize, meta: &RecordMeta) {
-        let sort_key = self.entries[at].sort_key();
-        self.remove_extra(at);
-        let (entry, extra) = Entry::new(sort_key, meta);
-        self.entries[at] = entry;
-        self.track_entry(meta, extra);
+        let (old, mut extras) = (self.entries[at], SmallVec::<[_; EXTRA_COUNT_MAX]>::new());
+        self.entries[at] = Entry::new(old.sort_key(), meta, |it| extras.push(it.with_owner(at)));
+        self.track(meta);
+        if old.extra_count() + extras.len() > 0 {
+            self.replace_extras(self.extras_before(at), old.extra_count(), &extras);
+        }
     }
 
-    /// Returns the size of the next larger array, in bytes.
-    const fn grown_bytes(&self) -> usize {
-        let count = self.entries.len() + self.entries.len() / 8 + 1;
-        allocation_bytes(count * size_of::<Entry>())
-    }
-
-    /// Returns the memory that inserting one more entry would add, in bytes.
+    /// Returns the memory that inserting one more entry would add, in bytes. It is assumed to have an
+    /// expiry if others do.
     pub(super) const fn growth_bytes(&self) -> u64 {
-        let is_full = self.entries.len() == self.entries.capacity();
-        let bytes = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
-        if is_full { (self.grown_bytes() - bytes) as u64 } else { 0 }
+        let extra_bytes = if self.extras.is_empty() { 0 } else { growth_bytes(&self.extras) };
+        (growth_bytes(&self.entries) + extra_bytes) as u64
     }
 
     /// Inserts an entry at the index returned by its search.
     pub(super) fn insert(&mut self, at: usize, sort_key: SortKey, meta: &RecordMeta) {
-        if self.entries.len() == self.entries.capacity() {
-            let count = self.grown_bytes() / size_of::<Entry>();
-            self.entries.reserve_exact(count - self.entries.len());
+        assert!(self.len() < OWNER_COUNT_MAX, "few keys share the prefix of a partition");
+        let (start, mut extras) =
+            (self.move_owners(at, 1), SmallVec::<[_; EXTRA_COUNT_MAX]>::new());
+        reserve(&mut self.entries, 1);
+        self.entries.insert(at, Entry::new(sort_key, meta, |it| extras.push(it.with_owner(at))));
+        self.track(meta);
+        if !extras.is_empty() {
+            self.replace_extras(start, 0, &extras);
         }
-        let (entry, extra) = Entry::new(sort_key, meta);
-        self.entries.insert(at, entry);
-        self.track_entry(meta, extra);
+    }
+
+    /// Adjusts the extras of the entries from `at` on, which are about to move. Returns the number of the others.
+    #[inline]
+    fn move_owners(&mut self, at: usize, distance: isize) -> usize {
+        if self.extras.is_empty() {
+            return 0;
+        }
+        let start = self.extras_before(at);
+        self.extras[start..].iter_mut().for_each(|it| *it = it.moved(distance));
+        start
+    }
+
+    fn replace_extras(&mut self, start: usize, count: usize, new: &[Extra]) {
+        if count == new.len() {
+            return self.extras[start..start + count].copy_from_slice(new);
+        }
+        reserve(&mut self.extras, new.len().saturating_sub(count));
+        self.extras.splice(start..start + count, new.iter().copied());
+        if self.extras.len() * 2 < self.extras.capacity() {
+            self.extras.shrink_to(capacity_for::<Extra>(self.extras.len()));
+        }
+    }
+
+    /// Updates the bounds on timestamps and expiries for a new entry.
+    #[inline]
+    fn track(&mut self, meta: &RecordMeta) {
+        self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
+        if let Some(expires_at) = meta.expires_at.filter(|_| !meta.is_tombstone) {
+            self.expiry_min = self.expiry_min.min(expires_at);
+        }
     }
 
     /// Merges sorted entries with distinct keys, together with their extras. An existing entry for
-    /// the same key is replaced unless it is newer.
-    ///
-    /// Moves each entry at most once.
+    /// the same key is replaced unless it is newer. Leaves no spare capacity, which would count towards
+    /// the memory limit that the keys may have just fitted.
     pub(super) fn merge(
         &mut self,
-        new: &[Entry],
-        extras: &[Extra],
+        (entries, extras): (&[Entry], &[Extra]),
+        merged: &mut Group,
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
-        // Merge from the back: entries before `from` have not moved yet, and entries from `to` on
-        // are final.
-        let mut from = self.entries.len();
-        let mut to = from + new.len();
-        if to > self.entries.capacity() {
-            self.entries.reserve_exact(capacity_for(to) - from);
-        }
-        self.entries.resize(to, Entry::ZERO);
-        let mut extras = extras.iter().rev();
-        for incoming in new.iter().rev() {
-            let extra = if incoming.has_extra() { extras.next() } else { None };
-            let (sort_key, meta) = (incoming.sort_key(), incoming.unpack(extra));
-            let mut at = from;
-            while at > 0 && self.entries[at - 1].sort_key() > sort_key {
-                at -= 1;
+        let old = (std::mem::take(&mut self.entries), std::mem::take(&mut self.extras));
+        let mut old = with_extras(&old.0, &old.1).peekable();
+        merged.clear();
+        for (entry, extras) in with_extras(entries, extras) {
+            let (sort_key, meta) = (entry.sort_key(), entry.unpack(extras));
+            while let Some((entry, extras)) = old.next_if(|it| it.0.sort_key() < sort_key) {
+                merged.push(entry, extras);
             }
-            to -= from - at;
-            self.entries.copy_within(at..from, to);
-            from = at;
-            if at > 0 && self.entries[at - 1].sort_key() == sort_key {
-                let previous = self.meta(at - 1);
-                if meta.version >= previous.version {
-                    notify(MergeEvent::Superseded(&previous));
-                    self.overwrite(at - 1, &meta);
-                    notify(MergeEvent::Added(&meta));
+            if let Some((entry, extras)) = old.peek().filter(|it| it.0.sort_key() == sort_key) {
+                let previous = entry.unpack(extras);
+                if meta.version < previous.version {
+                    continue;
                 }
-                continue;
+                notify(MergeEvent::Superseded(&previous));
+                old.next();
             }
-            to -= 1;
-            self.entries[to] = *incoming;
-            self.track_entry(&meta, extra.copied());
+            merged.push(entry, extras);
+            self.track(&meta);
             notify(MergeEvent::Added(&meta));
         }
-        assert!(from <= to, "every new entry has a slot");
-        assert!(extras.next().is_none(), "each extra has an entry");
-        self.entries.drain(from..to);
-    }
-
-    /// Updates the timestamp and expiry bounds for a new entry, and stores its extra.
-    fn track_entry(&mut self, meta: &RecordMeta, extra: Option<Extra>) {
-        self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
-        if let Some(extra) = extra {
-            // Every record with an expiry has an extra.
-            self.expiry_min = self.expiry_min.min(extra.expires_at().unwrap_or(WallTime::MAX));
-            let at = self.extra_index(extra.sort_key).expect_err("an entry has one extra");
-            if self.extras.len() == self.extras.capacity() {
-                // Doubling would waste more memory than the entries take.
-                let count = self.extras.len() + self.extras.len() / 8 + 1;
-                let count = allocation_bytes(count * size_of::<Extra>()) / size_of::<Extra>();
-                self.extras.reserve_exact(count - self.extras.len());
-            }
-            self.extras.insert(at, extra);
-        }
-    }
-
-    fn remove_extra(&mut self, at: usize) {
-        if self.entries[at].has_extra() {
-            let sort_key = self.entries[at].sort_key();
-            let index = self.extra_index(sort_key).expect("every flagged entry has an extra");
-            self.extras.remove(index);
-        }
+        old.for_each(|(entry, extras)| merged.push(entry, extras));
+        assert!(
+            merged.entries.len() <= OWNER_COUNT_MAX,
+            "few keys share the prefix of a partition"
+        );
+        (self.entries, self.extras) = (fitted(&merged.entries), fitted(&merged.extras));
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        self.remove_extra(at);
+        let (end, count) = (self.move_owners(at + 1, -1), self.entries[at].extra_count());
+        self.replace_extras(end - count, count, &[]);
         self.entries.remove(at);
         if self.entries.len() * 2 < self.entries.capacity() {
             self.shrink();
@@ -352,8 +360,8 @@ impl Partition {
 
     /// Frees the spare capacity of the arrays.
     pub(super) fn shrink(&mut self) {
-        self.entries.shrink_to(capacity_for(self.entries.len()));
-        self.extras.shrink_to_fit();
+        self.entries.shrink_to(capacity_for::<Entry>(self.entries.len()));
+        self.extras.shrink_to(capacity_for::<Extra>(self.extras.len()));
     }
 
     /// Returns the prefix length after a split: the shortest at which the positions of the
@@ -377,9 +385,9 @@ impl Partition {
         self.depth = depth;
         let mut upper = Self::new(u64::from(self.root) << (64 - ROOT_BITS), depth);
         let at = self.entries.partition_point(|entry| is_lower(entry.sort_key()));
+        let extra_count = self.move_owners(at, -at.cast_signed());
         upper.entries = self.entries.split_off(at);
-        let at = self.extras.partition_point(|extra| is_lower(extra.sort_key));
-        upper.extras = self.extras.split_off(at);
+        upper.extras = self.extras.split_off(extra_count);
         for partition in [&mut *self, &mut upper] {
             partition.shrink();
             partition.expiry_min = partition.earliest_expiry();
@@ -389,7 +397,7 @@ impl Partition {
     }
 
     fn earliest_expiry(&self) -> WallTime {
-        self.extras.iter().filter_map(Extra::expires_at).min().unwrap_or(WallTime::MAX)
+        self.extras.iter().filter_map(|it| it.pending_expiry()).min().unwrap_or(WallTime::MAX)
     }
 
     /// Returns the number of extras that a sweep must examine, or 0 if none can have expired.
@@ -399,16 +407,44 @@ impl Partition {
 
     /// Returns an expired entry. If none exists, updates the partition's earliest expiry.
     pub(super) fn find_expired(&mut self, now: WallTime) -> Option<KeyId> {
-        let is_expired = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
-        let found = self.extras.iter().find(is_expired).map(|extra| extra.sort_key);
+        let is_expired = |extra: &&Extra| extra.pending_expiry().is_some_and(|at| at <= now);
+        let found = self.extras.iter().find(is_expired).map(|extra| self.key_id(extra.owner()));
         if found.is_none() {
             self.expiry_min = self.earliest_expiry();
         }
-        found.map(|sort_key| sort_key.key_id(self.root))
+        found
     }
 }
 
-/// Rounds a number of entries up to fill the allocator's size class.
-const fn capacity_for(count: usize) -> usize {
-    allocation_bytes(count * size_of::<Entry>()) / size_of::<Entry>()
+/// Rounds a number of elements up to fill the allocator's size class.
+const fn capacity_for<T>(count: usize) -> usize {
+    allocation_bytes(count * size_of::<T>()) / size_of::<T>()
+}
+
+/// Returns the capacity to which an array grows for `len` elements. Doubling would waste too much.
+const fn grown_capacity<T>(len: usize) -> usize {
+    capacity_for::<T>(len + len / 16)
+}
+
+#[inline]
+fn reserve<T>(array: &mut Vec<T>, count: usize) {
+    if array.len() + count > array.capacity() {
+        array.reserve_exact(grown_capacity::<T>(array.len() + count) - array.len());
+    }
+}
+
+/// Returns the bytes by which one more element grows an array.
+#[expect(clippy::ptr_arg, reason = "a slice has no capacity")]
+const fn growth_bytes<T>(array: &Vec<T>) -> usize {
+    if array.len() < array.capacity() {
+        return 0;
+    }
+    allocation_bytes(grown_capacity::<T>(array.len() + 1) * size_of::<T>())
+        - allocation_bytes(array.capacity() * size_of::<T>())
+}
+
+fn fitted<T: Copy>(elements: &[T]) -> Vec<T> {
+    let mut array = Vec::with_capacity(capacity_for::<T>(elements.len()));
+    array.extend_from_slice(elements);
+    array
 }

@@ -20,7 +20,7 @@ fn random_meta(rng: &mut Rng) -> RecordMeta {
             timestamp: Timestamp(if needs_extra { rng.u64(..) } else { rng.u64(..1 << 58) }),
             node: NodeId(if needs_extra { rng.u16(..) } else { rng.u16(..64) }),
         },
-        expires_at: needs_extra.then(|| WallTime::from_millis(rng.u64(1..1_000))),
+        expires_at: (rng.u8(..4) == 0).then(|| WallTime::from_millis(rng.u64(1..1_000))),
         payload_bytes: if needs_extra { rng.u32(..1 << 28) } else { rng.u32(..1 << 14) },
         is_tombstone: rng.u8(..10) == 0,
         is_hidden: rng.u8(..10) == 0,
@@ -60,7 +60,9 @@ fn random_key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
 }
 
 fn inline_meta(rng: &mut Rng) -> RecordMeta {
-    let meta = RecordMeta { version: Version::ZERO, payload_bytes: 116, ..random_meta(rng) };
+    let location = Location { file: FileId(rng.u32(..FILE_COUNT_MAX)), offset: 8 };
+    let meta =
+        RecordMeta { location, version: Version::ZERO, payload_bytes: 116, ..random_meta(rng) };
     RecordMeta { expires_at: None, is_tombstone: false, ..meta }
 }
 
@@ -194,11 +196,11 @@ fn expiring_keys_take_their_documented_memory() {
     let (mut index, mut rng) = (Index::new(), Rng::with_seed(3));
     let meta = RecordMeta { expires_at: Some(WallTime::MAX), ..inline_meta(&mut rng) };
     let empty_bytes = index.memory_bytes();
-    for count in 1..=10_000 {
+    for count in 1..=60_000 {
         let position = random_position(&mut rng, Clustering::HashTag);
         index.put(KeyId { position, fingerprint: 0 }, &meta);
         let key_bytes = (index.memory_bytes() - empty_bytes) / count;
-        assert!(count < 4_000 || key_bytes <= 100, "{count} keys take {key_bytes} bytes each");
+        assert!(count < 30_000 || key_bytes < 40, "{count} keys take {key_bytes} bytes each");
     }
 }
 
@@ -382,7 +384,7 @@ fn dump_with_inconsistent_partitions_is_rejected() {
     let plain = inline_meta(&mut Rng::with_seed(1));
     for (upper, is_valid) in [(0, true), (1, false)] {
         let position = upper << 55 | 77;
-        let entry = Entry::new(SortKey::new(KeyId { position, fingerprint: 0 }), &plain).0;
+        let entry = Entry::new(SortKey::new(KeyId { position, fingerprint: 0 }), &plain, drop);
         let others = [8; 255].map(|depth| encode_partition(depth, &[])).concat();
         let bytes = [encode_partition(9, &[entry]), encode_partition(9, &[]), others].concat();
         assert_eq!(read_dump(&bytes, 100).is_some(), is_valid, "an entry of another part");

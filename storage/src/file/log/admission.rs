@@ -42,6 +42,8 @@ impl<D: Disk> Wal<D> {
             {
                 active.started_for = Some((bytes, None));
             }
+        } else if self.must_roll_for_keys(bytes) {
+            self.roll(Priority::Client, bytes)?;
         }
         if priority == Priority::Client {
             self.waiting_record_bytes.take_if(|waiting| *waiting <= bytes);
@@ -144,6 +146,19 @@ impl<D: Disk> Wal<D> {
         active.rest_after(open_bytes + bytes, 1).is_some_and(|rest| {
             rest + self.totals.empty_bytes >= self.reserved_bytes(priority) || is_early()
         })
+    }
+
+    /// Returns true if a record would take the space of the key list, and can start the next segment at once.
+    /// The list is dispensable, so no write waits or fails for it.
+    fn must_roll_for_keys(&self, bytes: usize) -> bool {
+        let Some(active) = &self.active else { return false };
+        let open_bytes =
+            self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
+        active.rest_after(open_bytes + bytes + active.keys.disk_bytes(), 1).is_none()
+            && self.reserved.total.bytes() == 0
+            && !self.awaits_admitted()
+            && !self.is_short()
+            && self.may_roll(bytes, Priority::Client)
     }
 
     /// Returns true if a record leaves the reserve when it starts a new segment.

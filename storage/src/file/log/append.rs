@@ -1,8 +1,8 @@
 //! Appends records to the open commit.
 
-use gridkv_cluster::Mutation;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, Token};
 
 use super::{Append, AppendError, COMMIT_BYTES_MAX, Commit, Priority, Wal};
 use crate::backend::LogPosition;
@@ -119,6 +119,15 @@ impl<D: Disk> Wal<D> {
             file.tombstone_origin = file.tombstone_origin.max(origin);
         }
         location
+    }
+
+    /// Adds the key of the value that was just appended at `location` to the key list of its segment.
+    #[inline]
+    pub(in crate::file) fn list_key(&mut self, token: Token, key: &[u8], location: Location) {
+        let active = self.active.as_mut().expect("the log has an active file");
+        if !is_hidden(key) {
+            active.keys.push(token, key, location.offset);
+        }
     }
 
     /// Returns the location after the last record, or `None` if no segment is active.

@@ -67,6 +67,7 @@ pub(super) use self::reservations::reservation_bytes;
 use self::reserve::FileTotals;
 pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
+use super::format::key_list::KeyList;
 use super::format::toc::TocBuilder;
 use super::format::{DATA_START, Kind, LogLocation, SegmentId};
 use crate::backend::{Durability, LogPosition, LogStats};
@@ -97,6 +98,7 @@ struct ActiveSegment {
     end: usize,
     commit_index: u32,
     toc: TocBuilder,
+    keys: KeyList,
     /// The size of the record for which a request has started this segment, and since when the WAL is idle.
     started_for: Option<(usize, Option<Instant>)>,
 }
@@ -443,9 +445,9 @@ impl<D: Disk> Wal<D> {
         self.file_mut(file).data_end = DATA_START as u32;
         let bytes = bytes as usize;
         let toc = TocBuilder::new(bytes);
-        let end = DATA_START;
+        let (end, keys, started_for) = (DATA_START, KeyList::default(), None);
         self.active =
-            Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc, started_for: None });
+            Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc, keys, started_for });
         self.update_totals();
     }
 

@@ -3,8 +3,9 @@
 use super::seal::SealJob;
 use super::{Commit, InFlight, Wal};
 use crate::backend::LogPosition;
-use crate::disk::{Buffer, Disk};
+use crate::disk::{Buffer, Disk, FileId};
 use crate::file::format::LogLocation;
+use crate::file::format::key_list::KeyList;
 use crate::file::index::Location;
 
 impl<D: Disk> Wal<D> {
@@ -49,9 +50,16 @@ impl<D: Disk> Wal<D> {
         Some(self.find_commit(location).map_or(written, |(commit, _)| commit.position))
     }
 
+    /// Returns the key list of a segment that is not sealed yet.
+    pub(in crate::file) fn key_list(&self, file: FileId) -> Option<&KeyList> {
+        let active = self.active.as_ref().filter(|it| it.file == file).map(|it| &it.keys);
+        active.or_else(|| self.sealing.iter().find(|it| it.file == file).map(|it| &it.keys))
+    }
+
     /// Returns the memory used by write buffers, in bytes.
     pub(in crate::file) fn buffer_bytes(&self) -> u64 {
-        let toc = self.active.as_ref().map_or(0, |active| active.toc.memory_bytes());
+        let toc =
+            self.active.as_ref().map_or(0, |it| it.toc.memory_bytes() + it.keys.memory_bytes());
         let sealing: usize = self.sealing.iter().map(SealJob::memory_bytes).sum();
         let commits = self.queue.iter().chain(&self.open_commit);
         let commits: usize = commits.map(|commit| commit.bytes.capacity()).sum();

@@ -25,7 +25,8 @@ use crate::file::heads::{HeadIndex, HeadMeta};
 use crate::file::index::{DumpReader, Index, Location};
 use crate::file::log::{FileMeta, FileState};
 
-const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
+/// Changes with the layout of the index, because another release may simply ignore a checkpoint.
+const MAGIC: u64 = u64::from_le_bytes(*b"GridKVc2");
 /// Bytes per write.
 const WRITE_BYTES: usize = 4 << 20;
 /// Bytes per read. Small enough that the data is still in the CPU cache when it is processed.

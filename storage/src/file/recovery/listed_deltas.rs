@@ -46,6 +46,11 @@ impl ListedDeltas {
         self.pruned_len = deltas.len();
     }
 
+    /// Returns the key of each delta.
+    pub(super) fn key_ids(&self) -> impl Iterator<Item = KeyId> {
+        self.deltas.iter().map(|(key_id, _)| *key_id)
+    }
+
     pub(super) fn take(&mut self) -> Vec<(KeyId, RecordMeta)> {
         std::mem::take(self).deltas
     }

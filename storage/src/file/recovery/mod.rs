@@ -75,6 +75,8 @@ pub struct RecoveryReport {
     pub has_checkpoint: bool,
     /// Records found.
     pub record_count: u64,
+    /// The most entries that the index had while it was rebuilt.
+    pub entry_count_max: u64,
     /// Bytes of torn commits that were truncated.
     pub torn_bytes: u64,
     /// The damage found.
@@ -195,6 +197,7 @@ impl<D: Disk> FileStorage<D> {
             spare_edits: Edits::default(),
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
+            chunks: Default::default(),
             compaction: Compaction::default(),
             evictor: Evictor::default(),
             scrub: Scrub::new(file_options.scrub_interval),

@@ -1,22 +1,25 @@
 //! Rebuilds the index from the segments, and distinguishes torn writes from corruption.
 //!
-//! The WAL may hold far more deleted and expired keys than the memory limit allows, and a key is known
-//! to be dead only after all segments have been read. The keys are therefore divided by fingerprint
-//! into *passes*. Each pass reads all tables of contents, and ends by removing its dead entries.
+//! The WAL may hold far more deleted and expired keys than the memory allows, so their entries are removed
+//! while it is read. That resurrects nothing: a value is appended or copied only while it is the newest
+//! record of its key, so no older one follows it or its tombstone. The index therefore holds little more
+//! than it did when the segment was written.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::Version;
+use rustc_hash::FxHashSet;
 
 use super::deltas::Carriers;
 use super::inventory::{Expected, SegmentInfo, read, read_error};
 use super::listed_deltas::ListedDeltas;
 use super::read_ahead::ReadAhead;
-use super::scan::{Scan, scan};
+use super::scan::{Scan, scan, scan_file};
 use super::{RecoveryOptions, RecoveryReport, entry_meta, read_toc_bytes, toc_range};
 use crate::backend::Tombstones;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, run_blocking};
+use crate::file::format::key_list::KeyList;
 use crate::file::format::ledger::Reclaimed;
 use crate::file::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, read_key, read_toc, record_bytes,
@@ -27,12 +30,10 @@ use crate::file::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMe
 use crate::file::log::FileState;
 use crate::file::{Damage, DamagedPart, FileStorage, RecoveryError, is_expired};
 
-/// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
-const BATCH_LEN_MAX: usize = 1 << 23;
-/// Approximate peak memory for a record with an expiry, in the batch and in the index.
-const RECORD_BYTES: u64 = 96;
-/// Limits the time that recovery spends on staying within the memory limit.
-const PASS_COUNT_MAX: u64 = 32;
+/// Approximate peak memory for each record of a batch, including its sorting and one dead entry.
+const RECORD_BYTES: u64 = 128;
+/// A batch may always use this fraction of the index, which each merge copies, or of a segment.
+const BATCH_DIVISOR: u64 = 16;
 /// Number of index entries that are examined together for dead ones.
 const PRUNE_STEP_LEN: usize = 4_096;
 /// Progress is logged if a store has at least this many segments.
@@ -54,9 +55,13 @@ pub(super) struct Recovery<'a, D> {
     batch: LoadBatch,
     deltas: ListedDeltas,
     carriers: Carriers,
-    /// The current pass, from 0. Only the first has effects other than on the index.
-    pass: u32,
-    pass_count: u32,
+    /// The length at which the batch is merged.
+    batch_len_max: usize,
+    memory_bytes_max: u64,
+    reclaimed: Reclaimed,
+    /// The number of records since the last pruning that it may remove.
+    dead_count: usize,
+    has_pruned: bool,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
@@ -65,6 +70,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
         report: RecoveryReport,
         options: RecoveryOptions,
     ) -> Self {
+        let mut reclaimed =
+            if options.is_offline { Reclaimed::default() } else { store.log.ledger.reclaimed() };
+        if store.tombstones == Tombstones::Drop {
+            reclaimed.collected = Version::MAX;
+        }
         Self {
             store,
             report,
@@ -76,8 +86,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
             is_truncated: false,
             batch: LoadBatch::with_capacity(0),
             deltas: ListedDeltas::default(),
-            pass: 0,
-            pass_count: 1,
+            batch_len_max: 0,
+            memory_bytes_max: u64::MAX,
+            reclaimed,
+            dead_count: 0,
+            has_pruned: false,
         }
     }
 
@@ -94,18 +107,33 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 self.report_damage(segment, 0, 0, part);
             }
         }
-        let scanned = self.scan_unsealed(segments)?;
+        let mut scanned = self.scan_unsealed(segments)?;
         let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
         self.store.load_purges(sealed.clone())?;
-        let counts = sealed.filter_map(|it| Some(it.trailer?.record_count as usize));
-        let record_count: usize = counts.chain(scanned.values().map(Vec::len)).sum();
-        self.pass_count = pass_count(record_count as u64, memory_bytes_max);
-        for pass in 0..self.pass_count {
-            self.pass = pass;
-            let batch_len = record_count / self.pass_count as usize;
-            self.batch = LoadBatch::with_capacity(batch_len.min(BATCH_LEN_MAX));
-            self.run_pass(segments, &scanned)?;
+        self.memory_bytes_max = memory_bytes_max.unwrap_or(u64::MAX);
+        self.size_batch();
+        let mut tocs = ReadAhead::new(sealed.map(toc_range));
+        for (done, segment) in (1..).zip(segments) {
+            if let Some(entries) = scanned.remove(&segment.id) {
+                self.replay_segment(segment, entries.into_iter());
+            } else {
+                let disk = &mut self.store.log.disk;
+                let bytes =
+                    tocs.next(disk).map_err(|source| read_error(disk, segment.file, source))?;
+                self.load_sealed(segment, bytes.as_deref())?;
+                bytes.into_iter().for_each(|bytes| tocs.recycle(bytes));
+            }
+            self.log_progress(done);
         }
+        drop(tocs);
+        self.merge_batch();
+        if self.has_pruned {
+            self.restore_images(segments)?;
+        }
+        let deltas = self.take_uncleared_deltas();
+        self.store.recover_deltas(deltas, &self.carriers)?;
+        self.store.dirty.clear(self.cleared);
+        self.prune_index();
         self.finish();
         Ok(self.report)
     }
@@ -134,31 +162,50 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(scanned)
     }
 
-    /// Adds the keys of the current pass to the index.
-    fn run_pass(
-        &mut self,
-        segments: &[SegmentInfo],
-        scanned: &BTreeMap<SegmentId, Vec<TocEntry>>,
-    ) -> Result<(), RecoveryError> {
-        let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
-        let mut tocs = ReadAhead::new(sealed.map(toc_range));
-        for (done, segment) in (1..).zip(segments) {
-            if let Some(entries) = scanned.get(&segment.id) {
-                self.replay_segment(segment, entries.iter().copied());
-            } else {
-                let disk = &mut self.store.log.disk;
-                let bytes =
-                    tocs.next(disk).map_err(|source| read_error(disk, segment.file, source))?;
-                self.load_sealed(segment, bytes.as_deref())?;
-                bytes.into_iter().for_each(|bytes| tocs.recycle(bytes));
+    /// Lets the next batch use the memory of the cache, which is still empty, as far as the data would fill it.
+    fn size_batch(&mut self) {
+        let FileStorage { index, cache_bytes_max, log, .. } = &*self.store;
+        let free_bytes = self.memory_bytes_max.saturating_sub(index.memory_bytes());
+        let cache_bytes = index.totals().payload_bytes.min(*cache_bytes_max).min(free_bytes / 2);
+        let bytes_min = (log.segment_bytes as u64 / BATCH_DIVISOR).min(self.memory_bytes_max / 4);
+        let bytes = cache_bytes.max(bytes_min).max(index.memory_bytes() / BATCH_DIVISOR);
+        self.batch_len_max = (bytes / RECORD_BYTES) as usize;
+        self.batch = LoadBatch::with_capacity(self.batch_len_max);
+    }
+
+    /// Merges a full batch, and removes the dead entries once they are as many.
+    #[cold]
+    fn end_batch(&mut self) {
+        self.merge_batch();
+        if self.dead_count >= self.batch_len_max / 2 {
+            self.prune_index();
+            (self.dead_count, self.has_pruned) = (0, true);
+        }
+        self.size_batch();
+    }
+
+    /// Indexes the records of the keys again that have deltas but no image. That was pruned if it had expired
+    /// or been cleared, which a later delta can undo.
+    fn restore_images(&mut self, segments: &[SegmentInfo]) -> Result<(), RecoveryError> {
+        let lacks_image = |it: &KeyId| self.store.index.find(*it).is_none_or(|it| it.is_tombstone);
+        let wanted: FxHashSet<KeyId> = self.deltas.key_ids().filter(lacks_image).collect();
+        for segment in segments.iter().filter(|_| !wanted.is_empty()) {
+            if !self.store.log.file(segment.file).has_records() {
+                continue;
             }
-            self.log_progress(done);
+            for entry in self.store.list_records(segment.file)? {
+                if let Some(key_id) = self.key_id_of(segment.id, &entry)
+                    && entry.kind != Kind::Delta
+                    && wanted.contains(&key_id)
+                {
+                    self.batch.add(key_id, &entry_meta(segment.file, &entry));
+                }
+            }
+            if self.batch.len() >= self.batch_len_max {
+                self.merge_batch();
+            }
         }
         self.merge_batch();
-        let deltas = self.take_uncleared_deltas();
-        self.store.recover_deltas(deltas, &self.carriers)?;
-        self.store.dirty.clear(self.cleared);
-        self.prune_index();
         Ok(())
     }
 
@@ -169,7 +216,6 @@ impl<'a, D: Disk> Recovery<'a, D> {
             tracing::info!(
                 directory = %self.store.directory,
                 segments = done, of = count, records = self.report.record_count,
-                pass = self.pass + 1, passes = self.pass_count,
                 "recovering the write-ahead log"
             );
         }
@@ -177,8 +223,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     /// Scans an unsealed segment, and makes its records durable.
     fn scan_file(&mut self, segment: &SegmentInfo) -> Result<Scan, RecoveryError> {
-        let bytes = read(&mut self.store.log.disk, segment.file, 0, segment.bytes)?;
-        let scanned = scan(segment.id, &bytes, &self.store.token_key);
+        let scanned = scan_file(&mut self.store.log.disk, segment, &self.store.token_key)?;
         if scanned.end > DATA_START {
             self.sync(segment.file)?;
         }
@@ -300,9 +345,6 @@ impl<'a, D: Disk> Recovery<'a, D> {
     ) {
         let file = self.store.log.disk.name(segment.file);
         let damage = Damage::new(file.clone(), Some(segment.id), offset, bytes, part);
-        if self.pass > 0 && self.report.damages.contains(&damage) {
-            return;
-        }
         tracing::error!(
             directory = %self.store.directory, file, segment = segment.id.0, offset, bytes,
             what = %part, "the write-ahead log is damaged"
@@ -331,11 +373,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         };
         self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
         self.store.log.file_mut(segment.file).data_end = size_u32(end);
+        // The list would overwrite a torn commit, which later recoveries must still find.
+        let keys = if end == scan.end && is_intact { scan.keys } else { KeyList::default() };
         let mut entries = scan.entries;
         entries.retain(|entry| (entry.offset as usize) < end);
         entries.iter().for_each(|entry| self.store.purges.replay(entry));
         if self.store.log.file(segment.file).state != FileState::Damaged {
-            self.store.log.seal_recovered(segment.file, &entries);
+            self.store.log.seal_recovered(segment.file, &entries, keys);
         }
         entries
     }
@@ -352,16 +396,14 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 Some((key_id, meta)) if entry.kind == Kind::Delta => self.deltas.add(key_id, meta),
                 Some((key_id, meta)) => {
                     self.deltas.supersede(key_id, meta.version);
+                    self.dead_count += usize::from(is_reclaimed(&meta, &self.reclaimed));
                     self.batch.add(key_id, &meta);
+                    if self.batch.len() >= self.batch_len_max {
+                        self.end_batch();
+                    }
                 }
                 None => {}
             }
-        }
-        if self.batch.len() >= BATCH_LEN_MAX {
-            self.merge_batch();
-        }
-        if self.pass > 0 {
-            return;
         }
         self.report.record_count += count;
         if count > 0 {
@@ -443,10 +485,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         id: SegmentId,
         entry: &TocEntry,
     ) -> Option<(KeyId, RecordMeta)> {
-        let is_in_pass = entry.kind.has_key() && entry.fingerprint % self.pass_count == self.pass;
-        if self.pass > 0 && !is_in_pass {
-            return None;
-        }
+        let key_id = self.key_id_of(id, entry);
         let store = &mut *self.store;
         if entry.kind == Kind::Head {
             let location = Location { file, offset: entry.offset };
@@ -459,29 +498,34 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 return None;
             }
             store.log.version_max = store.log.version_max.max(entry.version);
-            let location = LogLocation::new(id, entry.offset);
-            if entry.kind.has_key() && store.purges.is_void(entry.token, entry.version, location) {
+            if key_id.is_none() && entry.kind.has_key() && store.range.contains(entry.token) {
                 return None;
             }
         }
-        if entry.kind.shadows_older() && self.pass == 0 {
+        if entry.kind.shadows_older() {
             let file_meta = store.log.file_mut(file);
             file_meta.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
             file_meta.tombstone_origin = file_meta.tombstone_origin.max(entry.origin);
         }
         if entry.kind == Kind::Clear {
             self.cleared = self.cleared.max(entry.version);
+            self.dead_count += store.index.totals().key_count as usize + self.batch.len();
         }
-        if !is_in_pass {
-            return None;
-        }
-        // A cleared image may be the base of a later delta, so the clear is applied at the end.
-        if !store.range.contains(entry.token) {
-            return None;
-        }
-        let position = store.range.position(entry.token);
-        let key_id = KeyId { position, fingerprint: entry.fingerprint };
-        Some((key_id, entry_meta(file, entry)))
+        Some((key_id?, entry_meta(file, entry)))
+    }
+
+    /// Returns the key of a record, unless the record is after the cut, purged, or of another shard.
+    #[inline(always)]
+    fn key_id_of(&self, id: SegmentId, entry: &TocEntry) -> Option<KeyId> {
+        let FileStorage { range, purges, .. } = &*self.store;
+        let counts = entry.kind.has_key()
+            && entry.version.timestamp <= self.options.cut
+            && range.contains(entry.token)
+            && !purges.is_void(entry.token, entry.version, LogLocation::new(id, entry.offset));
+        counts.then(|| KeyId {
+            position: range.position(entry.token),
+            fingerprint: entry.fingerprint,
+        })
     }
 
     /// Merges the batched records into the index, keeping the newest record of each key.
@@ -492,6 +536,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             MergeEvent::Added(meta) => store.mark_live(meta),
             MergeEvent::Superseded(meta) => store.mark_dead(meta),
         });
+        let entry_count = index.totals().key_count + index.totals().tombstone_count;
+        self.report.entry_count_max = self.report.entry_count_max.max(entry_count);
         store.index = index;
         assert_eq!(self.batch.len(), 0, "the merge drains the batch");
         self.deltas.retain(|key_id, it| {
@@ -519,17 +565,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
         {
             return;
         }
-        let Reclaimed { cutoff, swept, collected } = if self.options.is_offline {
-            Reclaimed::default()
-        } else {
-            store.log.ledger.reclaimed()
-        };
-        let collected = if store.tombstones == Tombstones::Drop { Version::MAX } else { collected };
+        let Reclaimed { collected, .. } = self.reclaimed;
         let is_cleared =
             |it: &RecordMeta| self.cleared > Version::ZERO && it.version <= self.cleared;
-        let is_swept = |it: &RecordMeta| {
-            !it.is_tombstone && it.version <= swept && is_expired(it.expires_at, cutoff)
-        };
+        let is_swept = |it: &RecordMeta| !it.is_tombstone && is_reclaimed(it, &self.reclaimed);
         let is_collected = |it: &RecordMeta| it.is_tombstone && it.version <= collected;
         let mut next = Some(0);
         while let Some(from) = next {
@@ -572,9 +611,12 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 }
 
-/// Returns the number of passes in which the records of one take at most half of the memory limit.
-/// That is the share of the cache, which is still empty.
-fn pass_count(record_count: u64, memory_bytes_max: Option<u64>) -> u32 {
-    let budget_bytes = memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 2).max(1));
-    (record_count * RECORD_BYTES).div_ceil(budget_bytes).clamp(1, PASS_COUNT_MAX) as u32
+/// Returns true if the last run was free to reclaim a value or to collect a tombstone.
+#[inline]
+fn is_reclaimed(meta: &RecordMeta, reclaimed: &Reclaimed) -> bool {
+    if meta.is_tombstone {
+        meta.version <= reclaimed.collected
+    } else {
+        meta.version <= reclaimed.swept && is_expired(meta.expires_at, reclaimed.cutoff)
+    }
 }

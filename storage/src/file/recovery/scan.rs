@@ -4,17 +4,25 @@
 //! hole is a torn write or corruption is decided by [`recover`](crate::file::recovery), which also sees
 //! the other segments.
 
+use std::convert::Infallible;
+
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Token, TokenKey, Version};
 
-use crate::disk::BLOCK_BYTES;
+use super::inventory::{SegmentInfo, read};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk};
+use crate::file::RecoveryError;
+use crate::file::format::key_list::KeyList;
 use crate::file::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, GRANULE_BYTES, Kind, LogLocation,
     RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, fingerprint, read_record, size_u32,
 };
 use crate::file::heads;
 use crate::file::purge::Purge;
+
+/// A file is read in this many parts, unless a commit is longer.
+const WINDOW_DIVISOR: usize = 16;
 
 /// A part of a segment in which records are invalid or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +56,8 @@ pub(crate) struct Scan {
     pub(crate) sealed_before: SegmentId,
     /// True if a corrupt commit follows `end`.
     pub(crate) has_damaged_tail: bool,
+    /// The keys of the values. Only [`scan_file`] lists them.
+    pub(super) keys: KeyList,
 }
 
 impl Scan {
@@ -56,21 +66,91 @@ impl Scan {
     }
 }
 
+/// The bytes of a segment, which a scan requests in ascending order.
+trait Source {
+    type Error;
+    const LISTS_KEYS: bool;
+
+    /// Returns the `len` bytes from the block at `offset` on, which must exist.
+    fn read(&mut self, offset: usize, len: usize) -> Result<&[u8], Self::Error>;
+}
+
+impl Source for &[u8] {
+    type Error = Infallible;
+    const LISTS_KEYS: bool = false;
+
+    fn read(&mut self, offset: usize, len: usize) -> Result<&[u8], Infallible> {
+        Ok(&self[offset..offset + len])
+    }
+}
+
+/// A file of which one part at a time is in memory.
+struct Window<'a, D> {
+    disk: &'a mut D,
+    segment: &'a SegmentInfo,
+    start: usize,
+    bytes: Buffer,
+}
+
+impl<D: Disk> Source for Window<'_, D> {
+    type Error = RecoveryError;
+    const LISTS_KEYS: bool = true;
+
+    fn read(&mut self, offset: usize, len: usize) -> Result<&[u8], RecoveryError> {
+        if offset < self.start || offset + len > self.start + self.bytes.len() {
+            let len = len.max(self.segment.bytes / WINDOW_DIVISOR).next_multiple_of(BLOCK_BYTES);
+            self.bytes = Buffer::new();
+            self.bytes = read(
+                self.disk,
+                self.segment.file,
+                offset as u64,
+                len.min(self.segment.bytes - offset),
+            )?;
+            self.start = offset;
+        }
+        Ok(&self.bytes[offset - self.start..][..len])
+    }
+}
+
 /// Scans a segment. `bytes` must span from its first byte to where the last commit may end.
 pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
+    let Ok(scan) = scan_source(segment, bytes, bytes.len(), token_key);
+    scan
+}
+
+/// Like [`scan`], with blocking reads of a small part of the file at a time.
+pub(super) fn scan_file(
+    disk: &mut impl Disk,
+    segment: &SegmentInfo,
+    token_key: &TokenKey,
+) -> Result<Scan, RecoveryError> {
+    let window = Window { disk, segment, start: 0, bytes: Buffer::new() };
+    scan_source(segment.id, window, segment.bytes, token_key)
+}
+
+fn scan_source<S: Source>(
+    segment: SegmentId,
+    mut source: S,
+    len: usize,
+    token_key: &TokenKey,
+) -> Result<Scan, S::Error> {
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
     let mut holes_before_last_commit = 0;
     // The start of the batch that the next commit continues.
     let mut batch_at = None;
-    while at + COMMIT_HEADER_BYTES <= bytes.len() {
-        let header = CommitHeader::read(segment, &bytes[at..]).filter(|header| {
-            at + header.bytes as usize <= bytes.len() && header.index >= scan.next_commit_index
+    while at + COMMIT_HEADER_BYTES <= len {
+        let bytes = source.read(at, COMMIT_HEADER_BYTES)?;
+        let header = CommitHeader::read(segment, bytes).filter(|header| {
+            at + header.bytes as usize <= len && header.index >= scan.next_commit_index
         });
         let Some(header) = header else {
+            scan.has_damaged_tail |= at == scan.end
+                && CommitHeader::is_corrupt_header(segment, scan.next_commit_index, bytes);
             at += BLOCK_BYTES;
             continue;
         };
+        scan.has_damaged_tail = false;
         let are_commits_missing = at > scan.end || header.index > scan.next_commit_index;
         if are_commits_missing {
             scan.add_hole(batch_at.unwrap_or(scan.end), scan.end, at);
@@ -80,9 +160,8 @@ pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
         scan.durable_ends.push(header.durable_end);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
-        let end = at + header.bytes as usize;
-        let first_at = batch_at.unwrap_or(at);
-        scan_commit(segment, &bytes[..end], (first_at, at), token_key, &mut scan);
+        let (first_at, commit) = (batch_at.unwrap_or(at), source.read(at, header.bytes as usize)?);
+        scan_commit::<S>(segment, commit, (first_at, at), token_key, &mut scan);
         batch_at = header.is_continued.then_some(first_at);
         at += header.padded_len();
         scan.end = at;
@@ -90,12 +169,10 @@ pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
     if let Some(batch_at) = batch_at {
         scan.add_hole(batch_at, scan.end, scan.end);
     }
-    let tail = bytes.get(scan.end..).unwrap_or_default();
-    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit_index, tail);
     for hole in &mut scan.holes[..holes_before_last_commit] {
         hole.has_successor = true;
     }
-    scan
+    Ok(scan)
 }
 
 /// Visits the valid records of a segment with their offsets.
@@ -114,17 +191,17 @@ pub(crate) fn scan_records(
 
 /// Adds the valid records and the holes of the commit at `commit_at` to the scan. Its batch starts
 /// at `first_at`.
-fn scan_commit(
+fn scan_commit<S: Source>(
     segment: SegmentId,
     bytes: &[u8],
     (first_at, commit_at): (usize, usize),
     token_key: &TokenKey,
     scan: &mut Scan,
 ) {
-    let mut at = commit_at + COMMIT_HEADER_BYTES;
+    let (mut at, end) = (commit_at + COMMIT_HEADER_BYTES, commit_at + bytes.len());
     let mut hole_start: Option<usize> = None;
-    while at + RECORD_HEADER_BYTES <= bytes.len() {
-        let Some(record) = read_record(segment, &bytes[at..]) else {
+    while at + RECORD_HEADER_BYTES <= end {
+        let Some(record) = read_record(segment, &bytes[at - commit_at..]) else {
             hole_start.get_or_insert(at);
             at += GRANULE_BYTES;
             continue;
@@ -135,11 +212,15 @@ fn scan_commit(
         if record.header.kind.has_version() {
             scan.version_max = scan.version_max.max(record.mutation.version);
         }
-        scan.entries.push(toc_entry(&record, at, token_key));
+        let entry = toc_entry(&record, at, token_key);
+        if S::LISTS_KEYS && entry.kind == Kind::Value && !entry.is_hidden {
+            scan.keys.push(entry.token, record.mutation.key, entry.offset);
+        }
+        scan.entries.push(entry);
         at += record.bytes;
     }
     if let Some(offset) = hole_start {
-        scan.add_hole(first_at, offset, bytes.len());
+        scan.add_hole(first_at, offset, end);
     }
 }
 

@@ -10,6 +10,9 @@
 //!   WAL     [ d  a ... b ]   [ f  c e ]  two reads
 //! ```
 //!
+//! A scan of keys first reads the window's part of each segment's [key list](super::format::key_list), which
+//! usually leaves no record to read.
+//!
 //! A window retains only keys or, for replication scans, keys and values. Later steps and other
 //! scans find them in memory.
 //!
@@ -21,37 +24,42 @@
 //! - A cached key is identified by its hashes and stays valid if its record moves. A cached value
 //!   is valid only for its version.
 //! - Windows are read in the order in which they were requested.
-//! - Memory use does not depend on the number of keys or scans. In-flight reads, the keys of a
+//! - Memory use does not depend on the number of scans. In-flight reads, the keys of a
 //!   window, and unreferenced windows are all bounded. Windows beyond the first few are only as
 //!   long as a step.
 
 mod chunk;
+mod lists;
 mod window;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::chunk::{Chunk, ChunkRecord};
+use self::lists::ListRead;
 pub(super) use self::window::ScanMode;
 use self::window::{PendingRead, ScanWindow};
 use super::FileStorage;
+use super::format::key_list::Directory;
 use super::format::{
     Kind, RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max,
 };
 use super::index::{KeyId, RecordMeta};
 use super::replication::ScanItem;
 use crate::backend::{ReadError, Ticket};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, OpId};
 use crate::table::item::KEY_LEN_MAX;
 
-/// Maximum number of keys in a window.
-const WINDOW_KEYS_MAX: usize = 32 << 10;
+/// A window may have this many keys for each segment, within these bounds. Each segment costs it a read.
+const WINDOW_KEYS_PER_SEGMENT: usize = 128;
+const WINDOW_KEYS: RangeInclusive<usize> = 32 << 10..=256 << 10;
 /// Keys selected for a window per event loop iteration, which takes less than a millisecond.
 const KEYS_PER_TICK: usize = 4 << 10;
-/// Growth factor from one window of a scan to the next, up to [`WINDOW_KEYS_MAX`] keys.
+/// Growth factor from one window of a scan to the next.
 const WINDOW_GROWTH: usize = 8;
 /// A WAL up to this size is cheap to read in full, so its windows start at the maximum size.
 const SMALL_LOG_BYTES: u64 = 64 << 20;
@@ -60,8 +68,8 @@ const LONG_WINDOW_COUNT_MAX: usize = 4;
 /// Limits on the bytes and the number of in-flight reads.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 const IN_FLIGHT_COUNT_MAX: usize = 64;
-/// Memory limit and retention time for unreferenced windows.
-const UNREFERENCED_BYTES_MAX: usize = 8 << 20;
+/// Unreferenced windows may have this many bytes for each key of the longest, and are kept for this time.
+const UNREFERENCED_BYTES_PER_KEY: usize = 256;
 const RETENTION_TIME: Duration = Duration::from_secs(5);
 /// Number of buffers pooled for further reads.
 const BUFFER_COUNT_MAX: usize = 4;
@@ -79,7 +87,11 @@ pub(super) struct ScanReads {
     windows: Vec<ScanWindow>,
     last_window_id: u64,
     in_flight: BTreeMap<OpId, Chunk>,
+    /// The reads of key lists, with their sizes.
+    lists_in_flight: BTreeMap<OpId, (ListRead, usize)>,
     in_flight_bytes: usize,
+    /// The directories of the key lists that the current scans have used.
+    directories: BTreeMap<SegmentId, Directory>,
     /// The id of the window that each ready ticket holds in memory.
     pinned: BTreeMap<Ticket, u64>,
     buffers: Vec<Buffer>,
@@ -87,11 +99,11 @@ pub(super) struct ScanReads {
 
 impl ScanReads {
     pub(super) fn is_reading(&self) -> bool {
-        !self.in_flight.is_empty()
+        self.in_flight_bytes > 0
     }
 
     pub(super) fn owns_op(&self, id: OpId) -> bool {
-        self.in_flight.contains_key(&id)
+        self.in_flight.contains_key(&id) || self.lists_in_flight.contains_key(&id)
     }
 
     /// Returns true if the next event loop iteration has keys to select.
@@ -102,7 +114,8 @@ impl ScanReads {
     pub(super) fn memory_bytes(&self) -> usize {
         let buffers: usize = self.buffers.iter().map(Buffer::capacity).sum();
         let windows: usize = self.windows.iter().map(ScanWindow::memory_bytes).sum();
-        self.in_flight_bytes + buffers + windows
+        let directories: usize = self.directories.values().map(Directory::memory_bytes).sum();
+        self.in_flight_bytes + buffers + windows + directories
     }
 
     /// Returns the key with these hashes, if a scan has read it.
@@ -133,7 +146,8 @@ impl ScanReads {
     }
 
     fn can_submit(&self) -> bool {
-        self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_COUNT_MAX
+        self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            && self.in_flight.len() + self.lists_in_flight.len() < IN_FLIGHT_COUNT_MAX
     }
 
     /// Unpins a ticket's window. Returns false if the ticket does not belong to a scan.
@@ -143,13 +157,20 @@ impl ScanReads {
         let window = window.expect("a window outlives its tickets");
         window.pin_count -= 1;
         window.used_at = now;
-        while self.unreferenced_bytes() > UNREFERENCED_BYTES_MAX {
+        let count_max =
+            self.windows.iter().map(|it| it.count_max).fold(*WINDOW_KEYS.start(), usize::max);
+        while self.unreferenced_bytes() > count_max * UNREFERENCED_BYTES_PER_KEY {
             let unreferenced =
                 (0..self.windows.len()).filter(|at| self.windows[*at].is_unreferenced());
             let oldest = unreferenced.min_by_key(|at| self.windows[*at].used_at);
             self.windows.remove(oldest.expect("an unreferenced window exists"));
         }
         true
+    }
+
+    /// Keeps the windows in which a scan continues at `position`, however slow its client is.
+    pub(super) fn touch(&mut self, position: u64, now: Instant) {
+        self.windows.iter_mut().filter(|it| it.contains(position)).for_each(|it| it.used_at = now);
     }
 
     fn unreferenced_bytes(&self) -> usize {
@@ -161,6 +182,7 @@ impl ScanReads {
         self.windows.retain(|it| !it.is_unreferenced() || it.used_at + RETENTION_TIME > now);
         if self.windows.is_empty() {
             self.buffers = Vec::new();
+            self.directories.clear();
         }
     }
 
@@ -168,6 +190,7 @@ impl ScanReads {
     pub(super) fn cancel(&mut self) {
         for window in &mut self.windows {
             window.select_from = None;
+            window.lists.clear();
             window.unread.clear();
         }
     }
@@ -184,7 +207,7 @@ impl<D: Disk> FileStorage<D> {
             window.waiters.push(ticket);
             return ticket;
         }
-        let count_max = self.window_size(from, budget.clamp(1, WINDOW_KEYS_MAX));
+        let count_max = self.window_size(from, budget.clamp(1, *WINDOW_KEYS.start()));
         let mut window = ScanWindow::new(ScanMode::Keys, from, count_max);
         window.select_from = Some(from);
         self.scan_reads.add(window, ticket);
@@ -201,14 +224,14 @@ impl<D: Disk> FileStorage<D> {
         items: &[ScanItem],
     ) -> Ticket {
         let ticket = self.reads.new_ticket();
-        let mut window = ScanWindow::new(ScanMode::Records, from, WINDOW_KEYS_MAX);
+        let mut window = ScanWindow::new(ScanMode::Records, from, items.len());
         for item in items {
             window.add(item.key_id, item.meta.location);
             if let Some(mutation) = self.resident_mutation(item) {
                 window.put_last(&mutation);
             }
         }
-        window.end_selection(end);
+        window.end = end;
         self.scan_reads.add(window, ticket);
         self.submit_scan_reads();
         ticket
@@ -222,11 +245,18 @@ impl<D: Disk> FileStorage<D> {
         }
         let files = self.log.files.iter().flatten();
         if files.map(|file| u64::from(file.data_end)).sum::<u64>() <= SMALL_LOG_BYTES {
-            return WINDOW_KEYS_MAX;
+            return *WINDOW_KEYS.start();
         }
         // A scan that has consumed the previous window will probably continue.
-        let previous = windows.iter().find(|it| it.end == Some(from));
-        previous.map_or(budget, |it| it.count_max * WINDOW_GROWTH).clamp(budget, WINDOW_KEYS_MAX)
+        // Keys in memory may have taken it a little further.
+        let ends_near = |it: &&ScanWindow| {
+            it.mode == ScanMode::Keys
+                && it.end.is_some_and(|end| end <= from && from - end <= end - it.start)
+        };
+        let previous_max = windows.iter().filter(ends_near).map(|it| it.count_max).max();
+        let count_max = (self.log.files.len() * WINDOW_KEYS_PER_SEGMENT)
+            .clamp(*WINDOW_KEYS.start(), *WINDOW_KEYS.end());
+        previous_max.map_or(budget, |it| it * WINDOW_GROWTH).clamp(budget, count_max)
     }
 
     /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
@@ -280,7 +310,8 @@ impl<D: Disk> FileStorage<D> {
         if next.is_some() && window.can_select_more() {
             window.select_from = next;
         } else {
-            window.end_selection(next);
+            window.end = next;
+            self.plan_lists(&mut window);
         }
         self.scan_reads.windows.insert(at, window);
     }
@@ -298,8 +329,11 @@ impl<D: Disk> FileStorage<D> {
             let mut windows = self.scan_reads.windows.iter();
             let Some(at) = windows.position(ScanWindow::has_unread) else { break };
             let mut window = self.scan_reads.windows.remove(at);
-            if let Some(chunk) = self.next_chunk(&mut window) {
-                self.start_chunk(&mut window, chunk);
+            if let Some(read) = window.lists.pop() {
+                self.start_list_read(&mut window, read);
+            } else if let Some(chunk) = self.next_chunk(&mut window) {
+                let id = self.submit_scan_read(&mut window, chunk.file, chunk.offset, chunk.len());
+                self.scan_reads.in_flight.insert(id, chunk);
             }
             self.scan_reads.windows.insert(at, window);
         }
@@ -313,21 +347,31 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    fn start_chunk(&mut self, window: &mut ScanWindow, chunk: Chunk) {
-        window.reads_in_flight += 1;
-        self.log.file_mut(chunk.file).reader_count += 1;
-        let mut buffer = self.scan_reads.buffers.pop().unwrap_or_default();
-        buffer.resize(chunk.len(), 0);
-        let op = Op::Read { file: chunk.file, offset: chunk.offset as u64, buffer };
-        let id = self.log.disk.submit(op);
-        self.reads.read_count += 1;
-        self.scan_reads.in_flight_bytes += chunk.len();
-        self.scan_reads.in_flight.insert(id, chunk);
+    /// Accounts for the end of a read, and takes out its window. Returns its place too.
+    fn end_scan_read(&mut self, window_id: u64, file: FileId, len: usize) -> (usize, ScanWindow) {
+        self.scan_reads.in_flight_bytes -= len;
+        self.log.file_mut(file).reader_count -= 1;
+        let at = self.scan_reads.windows.iter().position(|it| it.id == window_id);
+        let at = at.expect("a window outlives its reads");
+        let mut window = self.scan_reads.windows.remove(at);
+        window.reads_in_flight -= 1;
+        (at, window)
+    }
+
+    /// Puts a window back after one of its reads, and submits the next ones.
+    fn resume_window(&mut self, at: usize, mut window: ScanWindow, buffer: Option<Buffer>) {
+        window.shrink_to_limit();
+        self.scan_reads.windows.insert(at, window);
+        let buffers = &mut self.scan_reads.buffers;
+        buffers.extend(buffer.filter(|it| it.len() <= chunk::BYTES_MAX + BLOCK_BYTES));
+        buffers.truncate(BUFFER_COUNT_MAX);
+        self.submit_scan_reads();
     }
 
     /// Collects the next records that a single read can cover. Returns `None` if all remaining
     /// records are in memory or gone.
     fn next_chunk(&self, window: &mut ScanWindow) -> Option<Chunk> {
+        window.sort_unread();
         let mut chunk: Option<Chunk> = None;
         while let Some(PendingRead { item_index: item, full_len, .. }) =
             window.unread.last().copied()
@@ -398,15 +442,11 @@ impl<D: Disk> FileStorage<D> {
         result: &io::Result<()>,
         buffer: Option<Buffer>,
     ) {
-        let chunk = self.scan_reads.in_flight.remove(&id).expect("a read completes only once");
-        self.scan_reads.in_flight_bytes -= chunk.len();
-        self.log.file_mut(chunk.file).reader_count -= 1;
+        let Some(chunk) = self.scan_reads.in_flight.remove(&id) else {
+            return self.complete_list_read(id, result, buffer);
+        };
+        let (at, mut window) = self.end_scan_read(chunk.window_id, chunk.file, chunk.len());
         let segment = self.log.file(chunk.file).id;
-        let mut windows = self.scan_reads.windows.iter();
-        let at = windows.position(|it| it.id == chunk.window_id);
-        let at = at.expect("a window outlives its reads");
-        let mut window = self.scan_reads.windows.remove(at);
-        window.reads_in_flight -= 1;
         let bytes = if result.is_ok() { buffer } else { None };
         for wanted in &chunk.records {
             let found = bytes.as_ref().map(|bytes| &bytes[chunk.offset_of(wanted)..]);
@@ -423,12 +463,7 @@ impl<D: Disk> FileStorage<D> {
                 window.error.get_or_insert(error);
             }
         }
-        window.shrink_to_limit();
-        self.scan_reads.windows.insert(at, window);
-        let buffers = &mut self.scan_reads.buffers;
-        buffers.extend(bytes.filter(|it| it.len() <= chunk::BYTES_MAX + BLOCK_BYTES));
-        buffers.truncate(BUFFER_COUNT_MAX);
-        self.submit_scan_reads();
+        self.resume_window(at, window, bytes);
     }
 
     /// Returns the error for an unreadable record, or `None` if the record is no longer needed.

@@ -5,11 +5,14 @@ use std::cmp::Reverse;
 use gridkv_cluster::{Instant, Mutation, ValueType, Version};
 
 use super::chunk::ChunkRecord;
+use super::lists::ListRead;
 use crate::backend::{ReadError, Ticket};
+use crate::disk::FileId;
 use crate::file::index::{KeyId, Location};
 
-/// A key window is shortened when its keys exceed this many bytes.
+/// A key window is shortened when its keys exceed this many bytes, and this many for each that it may have.
 const BYTES_MAX: usize = 2 << 20;
+const BYTES_PER_KEY_MAX: usize = 64;
 
 /// Selects what a window retains of each record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,7 +54,7 @@ pub(super) struct PendingRead {
 pub(super) struct ScanWindow {
     pub(super) id: u64,
     pub(super) mode: ScanMode,
-    start: u64,
+    pub(super) start: u64,
     /// The position after the window; `None` if it extends to the end of the index.
     pub(super) end: Option<u64>,
     /// The position from which more keys are to be selected; `None` once selection has ended.
@@ -60,8 +63,11 @@ pub(super) struct ScanWindow {
     /// The records, in index order.
     items: Vec<Item>,
     bytes: Vec<u8>,
-    /// The records still to be read, with the next one last.
+    /// The key lists still to be read. They precede the records.
+    pub(super) lists: Vec<ListRead>,
+    /// The records still to be read. Once they are sorted, the next one is last.
     pub(super) unread: Vec<PendingRead>,
+    is_sorted: bool,
     pub(super) reads_in_flight: usize,
     /// Tickets that become ready once the entire window is read.
     pub(super) waiters: Vec<Ticket>,
@@ -81,11 +87,34 @@ impl ScanWindow {
     }
 
     pub(super) fn can_select_more(&self) -> bool {
-        self.items.len() < self.count_max && self.bytes.len() < BYTES_MAX
+        self.items.len() < self.count_max && self.bytes.len() < self.bytes_max()
     }
 
+    fn bytes_max(&self) -> usize {
+        BYTES_MAX.max(self.count_max * BYTES_PER_KEY_MAX)
+    }
+
+    /// Returns true if a read can start. The records wait until the key lists have been read.
     pub(super) fn has_unread(&self) -> bool {
-        self.select_from.is_none() && !self.unread.is_empty()
+        let may_read_records = self.is_sorted || self.reads_in_flight == 0;
+        self.select_from.is_none()
+            && !self.unread.is_empty()
+            && (may_read_records || !self.lists.is_empty())
+    }
+
+    /// Returns the file of each record that is still to be read.
+    pub(super) fn unread_files(&self) -> impl Iterator<Item = FileId> {
+        self.unread.iter().map(|it| it.location.file)
+    }
+
+    /// Returns the item of a key that is selected, but has not been read.
+    pub(super) fn unread_item(&self, key_id: KeyId) -> Option<u32> {
+        self.index_of(key_id).filter(|at| self.items[*at].span.is_none())?.try_into().ok()
+    }
+
+    /// Returns the positions of the first and the last item. There must be one.
+    pub(super) fn bounds(&self) -> [u64; 2] {
+        [0, self.items.len() - 1].map(|at| self.items[at].key_id.position)
     }
 
     pub(super) fn is_loaded(&self) -> bool {
@@ -145,10 +174,14 @@ impl ScanWindow {
         self.put(last.item_index, record);
     }
 
-    /// Ends the window before the position `end`, and sorts its unread records into WAL order.
-    pub(super) fn end_selection(&mut self, end: Option<u64>) {
-        self.end = end;
-        self.unread.sort_unstable_by_key(|unread| Reverse(unread.location));
+    /// Puts the records that no key list has supplied into WAL order, unless that has been done.
+    pub(super) fn sort_unread(&mut self) {
+        if !std::mem::replace(&mut self.is_sorted, true) {
+            let is_unread = |it: &Item| it.span.is_none();
+            self.unread.retain(|it| self.items.get(it.item_index as usize).is_some_and(is_unread));
+            self.unread.shrink_to_fit();
+            self.unread.sort_unstable_by_key(|unread| Reverse(unread.location));
+        }
     }
 
     /// Stores what was read of a record.
@@ -172,7 +205,7 @@ impl ScanWindow {
 
     /// Halves a key window repeatedly until its keys fit the memory limit.
     pub(super) fn shrink_to_limit(&mut self) {
-        while self.mode == ScanMode::Keys && self.bytes.len() > BYTES_MAX {
+        while self.mode == ScanMode::Keys && self.bytes.len() > self.bytes_max() {
             let middle = self.items[self.items.len() / 2].key_id.position;
             let count = self.items.partition_point(|it| it.key_id.position < middle);
             if count == 0 {
@@ -196,7 +229,6 @@ impl ScanWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::FileId;
 
     fn key_id(position: u64) -> KeyId {
         KeyId { position, fingerprint: 7 }
@@ -208,7 +240,6 @@ mod tests {
         for number in 0..64 {
             window.add(key_id(100 + number), Location { file: FileId(0), offset: 0 });
         }
-        window.end_selection(None);
         let key = |item: u32| vec![item as u8; 64 << 10];
         for item in (0..64).rev() {
             window.put(item, &Mutation::new(&key(item), None, Version::ZERO));

@@ -265,15 +265,16 @@ fn torn_tail_is_truncated_without_damage_report() {
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
 /// Returns the store, the disk, the active segment and the acknowledged data.
 fn log_with_large_toc(durability: Durability) -> (Fixture, SimulatedDisk, SegmentId, Model) {
-    let (mut fx, disk) = Fixture::with_options(14, FileOptions { durability, ..small_options() });
+    let options = FileOptions { durability, segment_bytes: 2 * SEGMENT_BYTES, ..small_options() };
+    let (mut fx, disk) = Fixture::with_options(14, options);
     let mut model = Model::new();
-    for number in 0..600 {
+    for number in 0..1_000 {
         fx.set(&key(number), b"v");
         model.insert(key(number), b"v".to_vec());
     }
     fx.store.request_commit();
     fx.commit();
-    let segment = segment_of(&fx, fx.location_of(&key(599)).0);
+    let segment = segment_of(&fx, fx.location_of(&key(999)).0);
     (fx, disk, SegmentId(segment), model)
 }
 

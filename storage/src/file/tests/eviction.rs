@@ -87,7 +87,7 @@ fn expired_keys_cause_no_eviction_or_rejection() {
     }
 }
 
-/// Recovery takes several passes here, because the dead keys exceed the limit.
+/// The dead keys exceed the limit.
 #[test]
 fn recovery_restores_no_reclaimed_entries() {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {

@@ -171,6 +171,7 @@ fn read_fixture(format: u32) {
         segment_count: 2,
         scanned_count: 1,
         record_count: 12 + delta_count,
+        entry_count_max: 8,
         torn_bytes: 0,
         damages: Vec::new(),
     };

@@ -1,6 +1,7 @@
 //! Tests of the file store on a simulated disk.
 
 mod bounds;
+mod bulk;
 mod commits;
 mod compaction;
 mod damage;

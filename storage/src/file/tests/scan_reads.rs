@@ -105,11 +105,10 @@ fn adjacent_records_share_a_read() {
     disk.flip_bit(file, offset + 100, 0);
     let keys: Vec<_> = (0..100).chain([150, 199]).rev().map(key).collect();
     let keys: Vec<_> = keys.iter().map(|it| (contract::token_of(it), &it[..])).collect();
-    let before = disk.counts().read_count;
+    let before = fx.stats().read_count;
     let ticket = fx.store.load_all(&keys);
     assert!(matches!(fx.wait_for(ticket), Err(ReadError::Damaged { .. })));
-    // At least four reads of 256 KiB, and one for each record behind a gap.
-    assert!((6..=8).contains(&(disk.counts().read_count - before)));
+    assert_eq!(fx.stats().read_count - before, 3, "each record behind a gap takes another read");
     for (token, name) in keys {
         let found = fx.store.peek(token, name, fx.now).record().ok().flatten();
         assert_eq!(found.map(|it| it.value), (name != key(7)).then_some(&[7; 8_000][..]));

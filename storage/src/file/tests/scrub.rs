@@ -50,11 +50,12 @@ fn versions(fx: &Fixture) -> BTreeSet<(Token, Version)> {
 #[test]
 fn scrub_pass_reads_everything_within_its_interval() {
     let (mut fx, _, _) = open_with_scrub(1, 0, |_, _, _| {});
-    let files = fx.store.log.files.iter().flatten().filter(|file| file.state == FileState::Sealed);
-    let total: u64 = files.map(|file| u64::from(file.data_end) - DATA_START as u64).sum();
-    let mut before = 0;
+    let (mut before, mut total) = (0, 0);
     for quarter in 1..=8 {
         run_for(&mut fx, INTERVAL / 4);
+        // Compaction shrinks the log at the start.
+        let ends = fx.store.log.files.iter().flatten().map(|file| u64::from(file.data_end));
+        total = ends.map(|end| end.saturating_sub(DATA_START as u64)).sum();
         let read = fx.stats().scrubbed_bytes;
         assert!(read > before, "quarter {quarter}");
         // Here a chunk covers an entire segment, so the scrub is at most one segment ahead.

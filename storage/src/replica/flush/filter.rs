@@ -252,6 +252,16 @@ impl Replicable for Filter {
         self.store.scan_accepted(from, budget, filter, &mut |it| visit(&self.flushes.mask(it)))
     }
 
+    fn scan_log(
+        &mut self,
+        from: LogCursor,
+        end: LogCursor,
+        filter: &dyn Fn(Token) -> bool,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<LogCursor> {
+        self.store.scan_log(from, end, filter, &mut |it| visit(&self.flushes.mask(it)))
+    }
+
     delegate! {
         to self.store {
             fn floor(&self) -> Version;
@@ -280,6 +290,7 @@ impl Replicable for Filter {
                 budget: usize,
                 visit: &mut dyn FnMut(Token, Version),
             ) -> Result<Option<Token>, Stalled>;
+            fn survey_log(&mut self, filter: &dyn Fn(Token) -> bool) -> (Survey, Vec<Sample>);
             fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token>;
             fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
             fn charged_bytes(&self) -> Option<u64>;

@@ -121,6 +121,7 @@ impl Core {
             seed,
             repair_interval: options.repair_interval,
             section_slots: options.section_slots,
+            stream_count_min: options.has_streams.then_some(1),
             migration_rate: None,
             shared_load_min: options.shared_load_min,
         });

@@ -111,6 +111,7 @@ impl Trio {
                     config: CONFIG,
                     repair_interval: Duration::from_secs(3_600),
                     section_slots: 16_384,
+                    stream_count_min: None,
                     migration_rate: None,
                     shared_load_min: 256,
                     sync_log_bytes: 1 << 20,

@@ -1,5 +1,7 @@
 //! Tests in which anti-entropy must converge nodes with different data.
 
+mod streams;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ const CONFIG: Config = Config {
     interval: Duration::from_secs(600),
     bytes_per_second: None,
     section_slots: 256,
+    stream_count_min: None,
 };
 
 /// The records of one node. Each token represents one key.
@@ -133,6 +136,7 @@ struct Cluster {
     clock_error: Option<OpError>,
     settled: Vec<(u64, Timestamp)>,
     filled: Vec<Backfill>,
+    streams: streams::Streams,
 }
 
 impl Cluster {
@@ -163,6 +167,7 @@ impl Cluster {
             clock_error: None,
             filled: Vec::new(),
             settled: Vec::new(),
+            streams: Default::default(),
         };
         cluster.set_unreachable(&[]);
         cluster
@@ -190,6 +195,11 @@ impl Cluster {
 
     fn perform(&mut self, output: AntiEntropyOutput) {
         match output {
+            AntiEntropyOutput::PeerRequest { to, request, query, .. }
+                if request.kind == PeerRequestKind::Stream =>
+            {
+                self.serve_stream(to, request.id, &mutation::access(&query).unwrap());
+            }
             AntiEntropyOutput::PeerRequest { to, request, query, .. } => {
                 let mutation = mutation::access(&query).unwrap();
                 let query = ComparisonRequest::decode(&mutation).unwrap();
