@@ -67,6 +67,12 @@ jobs:
             run: |
               as-root cargo build --release
               as-root python3 tests/blackbox target/release/gridkv --tier nightly
+          - name: large nodes
+            tier: full
+            run: |
+              as-root cargo build --release
+              # Three members of this size fit on the runner's disk.
+              as-root bench/scale.py "$PWD/target" target/release/gridkv 3000000 --check
           - name: microbenchmarks
             tier: none
             run: |

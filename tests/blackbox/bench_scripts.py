@@ -56,6 +56,7 @@ RUNS = dict(
     migration=lambda: script("migration", directory, binary, "valkey-server", 10),
     pipelines=lambda: script("pipelines", directory, binary),
     resident=lambda: script("resident", binary, LIMIT_MIB="16"),
+    scale=lambda: script("scale", directory, binary, 24_576, "--valkey"),
     shapes=lambda: script("shapes", directory, binary, "valkey-server", "hot counters"),
     shards=lambda: script("shards", directory, binary, 0, 0.2),
     slots=slots,

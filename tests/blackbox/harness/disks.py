@@ -1,4 +1,4 @@
-"""Faults of disks."""
+"""Faults of disks, and limits on resources."""
 
 import contextlib
 import os
@@ -36,17 +36,27 @@ def block_device(directory):
 
 
 @contextlib.contextmanager
-def limited(directory, writes_per_second):
-    """Yields the words that run a command with a limit on its writes to the device of `directory`. Needs root."""
-    root, device = Path("/sys/fs/cgroup"), block_device(directory)
+def control_group(controller, name, settings, legacy_settings):
+    """Yields the words that run a command in a new control group. Version 1 of those gets the legacy settings. Needs root."""
+    root = Path("/sys/fs/cgroup")
     is_unified = (root / "cgroup.controllers").exists()
-    group = (root if is_unified else root / "blkio") / f"gridkv-{os.getpid()}"
+    group = (root if is_unified else root / controller) / f"gridkv-{os.getpid()}-{name}"
     group.mkdir()
     try:
-        if is_unified:
-            (group / "io.max").write_text(f"{device} wiops={writes_per_second}")
-        else:
-            (group / "blkio.throttle.write_iops_device").write_text(f"{device} {writes_per_second}")
+        for file, text in (settings if is_unified else legacy_settings).items():
+            (group / file).write_text(text)
         yield ["sh", "-c", 'echo $$ >"$0" && exec "$@"', group / "cgroup.procs"]
     finally:
         group.rmdir()
+
+
+def limited(directory, writes_per_second):
+    """A control group with a limit on the writes to the device of `directory`."""
+    device = block_device(directory)
+    legacy_settings = {"blkio.throttle.write_iops_device": f"{device} {writes_per_second}"}
+    return control_group("blkio", "writes", {"io.max": f"{device} wiops={writes_per_second}"}, legacy_settings)
+
+
+def memory_limited(name, limit_bytes):
+    """A control group whose processes are killed if they exceed a memory limit."""
+    return control_group("memory", name, {"memory.max": str(limit_bytes)}, {"memory.limit_in_bytes": str(limit_bytes)})
