@@ -106,12 +106,12 @@ pub fn check_consumers_at_memory_limit(client: &mut Client) {
 
 /// Writes more keys than an index of 1 MiB holds, and checks that those in use are not evicted.
 pub fn check_index_eviction(client: &mut Client) {
-    for first in (0..16_000).step_by(200) {
+    for first in (0..28_000).step_by(200) {
         let writes = (first..first + 200).map(|number| format!("SET key:{number} value EX 9999"));
         client.pipeline(writes).iter().for_each(|reply| assert_eq!(flatten(reply), "OK"));
         let reads = client.pipeline((0..10).map(|number| format!("GET key:{number}")));
         assert!(reads.iter().all(|reply| flatten(reply) == "value"), "{reads:?}");
     }
-    wait_for("eviction", || integer::<u64>(&client.cmd("DBSIZE")) < 12_000);
-    assert!(integer::<u64>(&client.cmd("DBSIZE")) > 3_000);
+    wait_for("eviction", || integer::<u64>(&client.cmd("DBSIZE")) < 22_000);
+    assert!(integer::<u64>(&client.cmd("DBSIZE")) > 6_000);
 }
