@@ -352,7 +352,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles a peer's reply to a comparison request.
+    /// Handles a peer's reply to a request of a comparison or a stream.
     pub fn on_reply(
         &mut self,
         now: Now,
@@ -361,20 +361,32 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
+        let Some(pass) = &mut self.pass else { return };
+        if reply.id != self.request_id || from != pass.peer {
+            return;
+        }
+        match (reply.kind, &pass.stream) {
+            (ReplyKind::Streamed, Some(_)) => self.on_stream_reply(now, versions, mutation),
+            (ReplyKind::Compared { is_complete }, None) => {
+                self.on_comparison_reply(now, versions, from, is_complete, mutation);
+            }
+            _ => pass.fail(),
+        }
+    }
+
+    fn on_comparison_reply(
+        &mut self,
+        now: Now,
+        versions: &impl Versions,
+        from: NodeId,
+        is_complete: bool,
+        mutation: Option<&Mutation<'_>>,
+    ) {
         let purged_through = self.purged_through();
         let ignored_up_to = self.ignored_through();
         let trusted_through = self.trusted_deletions_through();
         let needs_old = self.needs_old_records_from(from, versions);
         let Some(pass) = &mut self.pass else { return };
-        if reply.id != self.request_id || from != pass.peer {
-            return;
-        }
-        if pass.stream.is_some() && reply.kind == ReplyKind::Streamed {
-            return self.on_stream_reply(now, versions, mutation);
-        }
-        let (ReplyKind::Compared { is_complete }, None) = (reply.kind, &pass.stream) else {
-            return pass.fail();
-        };
         let Some(Ok(response)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
         // An incomplete peer may have lost tombstones.
         let distrusts_old = !is_complete && !needs_old;

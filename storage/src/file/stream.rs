@@ -108,7 +108,7 @@ impl Chunk {
             }
             // A commit is padded to the next block.
             *offset = peek_record_bytes(rest)
-                .map_or((at + 1).next_multiple_of(BLOCK_BYTES), |len| at + len);
+                .map_or_else(|| (at + 1).next_multiple_of(BLOCK_BYTES), |len| at + len);
             if let Some((key, _)) = peek_record(rest).filter(|(_, len)| at + len == *offset) {
                 return Some((at, key));
             }

@@ -216,7 +216,6 @@ impl Options {
         let is_short = rng.u8(..6) > 0;
         let faults = draw_faults(rng, backend, if is_short { 5 } else { 1 });
         let is_clock_bad = rng.bool();
-        let repair_seconds = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
         let fault_millis = if is_short { 2_000..9_000 } else { 12_000..60_000 };
         let mut options = Self {
             seed,
@@ -252,7 +251,7 @@ impl Options {
             monotonic_ppm: 0,
             request_timeout: Duration::from_millis(rng.u64(500..3_000)),
             quorum_timeout: draw_quorum_timeout(seed),
-            repair_interval: Duration::from_secs(repair_seconds),
+            repair_interval: draw_repair_interval(seed),
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
             has_streams: stream(seed, "streams").usize(..4) == 0,
             shared_load_min: [0, 0, 2, 8][stream(seed, "sharing").usize(..4)],
@@ -504,6 +503,10 @@ fn draw_durability(seed: u64) -> Durability {
 /// In each range of seeds, requests wait for a majority from this offset on. The lower seeds fail fast, which
 /// gives more unknown outcomes.
 pub(crate) const FIRST_PATIENT_SEED: u64 = 1 << 16;
+
+fn draw_repair_interval(seed: u64) -> Duration {
+    Duration::from_secs([2, 10, 600][stream(seed, "comparisons").usize(..3)])
+}
 
 fn draw_quorum_timeout(seed: u64) -> Duration {
     let seconds = [0, 4, 20, 20][stream(seed, "patience").usize(..4)];

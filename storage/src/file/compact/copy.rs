@@ -74,16 +74,28 @@ impl<D: Disk> FileStorage<D> {
                 (append.kind, append.mutation) = (Kind::Tombstone, &tombstone);
             }
         }
-        let copied = self.log.append(&append).map(|to| {
-            self.compacted_bytes += record.bytes as u64;
-            if append.kind == Kind::Value {
-                self.log.list_key(token, mutation.key, to);
-            }
-            if let Some(meta) = meta {
-                self.relocate(key_id, meta, append.mutation, to);
-            }
-        });
-        self.outcome_of(copied)
+        let to = match self.log.append(&append) {
+            Ok(to) => to,
+            Err(error) => return self.outcome_of(Err(error)),
+        };
+        self.compacted_bytes += record.bytes as u64;
+        self.track_copy(&append, meta.map(|it| (key_id, it)), to);
+        CopyOutcome::Done
+    }
+
+    /// Lists the key of a copy, and points its index entry at it.
+    fn track_copy(
+        &mut self,
+        append: &Append<'_>,
+        entry: Option<(KeyId, RecordMeta)>,
+        to: Location,
+    ) {
+        if append.kind == Kind::Value {
+            self.log.list_key(append.token, append.mutation.key, to);
+        }
+        if let Some((key_id, meta)) = entry {
+            self.relocate(key_id, meta, append.mutation, to);
+        }
     }
 
     fn outcome_of(&mut self, appended: Result<(), AppendError>) -> CopyOutcome {

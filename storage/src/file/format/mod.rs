@@ -546,9 +546,8 @@ pub(crate) fn peek_record(bytes: &[u8]) -> Option<(&[u8], usize)> {
 
 /// Returns the unverified size of the record that `bytes` start with, or `None` if they start with padding.
 pub(crate) fn peek_record_bytes(bytes: &[u8]) -> Option<usize> {
-    let header =
-        bytes.get(..RECORD_HEADER_BYTES).filter(|it| u32_at(it, record::SIZE_AND_KIND) != 0)?;
-    Some(record_ends(header).1.next_multiple_of(GRANULE_BYTES))
+    let is_record = u32_at(bytes.get(..RECORD_HEADER_BYTES)?, record::SIZE_AND_KIND) != 0;
+    is_record.then(|| record_ends(bytes).1.next_multiple_of(GRANULE_BYTES))
 }
 
 /// An entry in a segment's table of contents: what the index needs to know about a record.

@@ -434,7 +434,6 @@ fn reserve<T>(array: &mut Vec<T>, count: usize) {
 }
 
 /// Returns the bytes by which one more element grows an array.
-#[expect(clippy::ptr_arg, reason = "a slice has no capacity")]
 const fn growth_bytes<T>(array: &Vec<T>) -> usize {
     if array.len() < array.capacity() {
         return 0;
