@@ -233,6 +233,12 @@ pub trait Disk {
         false
     }
 
+    /// Returns the used and the available bytes of the file system, unless they are unknown. Called about
+    /// once per file.
+    fn space(&self) -> Option<(u64, u64)> {
+        None
+    }
+
     /// Returns the name of a file, for use in messages.
     fn name(&self, file: FileId) -> String {
         file.name()

@@ -522,6 +522,12 @@ impl Disk for DirectDisk {
         self.is_copy_on_write && space().is_ok_and(is_low)
     }
 
+    fn space(&self) -> Option<(u64, u64)> {
+        let space = rustix::fs::fstatvfs(&self.directory).ok()?;
+        let bytes = |count: u64| count.saturating_mul(space.f_frsize);
+        Some((bytes(space.f_blocks.saturating_sub(space.f_bfree)), bytes(space.f_bavail)))
+    }
+
     fn is_hard_linked(&self, file: FileId) -> bool {
         let open = self.files.get(&file);
         // If the link count is unknown, assume a link, so that the file is not overwritten.

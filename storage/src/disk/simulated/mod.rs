@@ -321,6 +321,12 @@ impl Disk for SimulatedDisk {
         })
     }
 
+    fn space(&self) -> Option<(u64, u64)> {
+        let state = self.state.borrow();
+        let used_bytes = state.used_bytes();
+        Some((used_bytes, state.faults.capacity_bytes?.saturating_sub(used_bytes)))
+    }
+
     fn files(&self) -> Vec<(FileId, u64)> {
         let state = self.state.borrow();
         state.files.iter().map(|(id, file)| (*id, file.len() as u64)).collect()

@@ -298,7 +298,7 @@ impl DiskState {
         Ok(())
     }
 
-    fn used_bytes(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.files.values().map(|file| file.len() as u64).sum()
     }
 

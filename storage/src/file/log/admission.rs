@@ -42,7 +42,7 @@ impl<D: Disk> Wal<D> {
             {
                 active.started_for = Some((bytes, None));
             }
-        } else if self.must_roll_for_keys(bytes) {
+        } else if self.must_roll_for_keys(bytes) && self.check_space_for_keys() {
             self.roll(Priority::Client, bytes)?;
         }
         if priority == Priority::Client {
@@ -151,7 +151,7 @@ impl<D: Disk> Wal<D> {
     /// Returns true if a record would take the space of the key list, and can start the next segment at once.
     /// The list is dispensable, so no write waits or fails for it.
     fn must_roll_for_keys(&self, bytes: usize) -> bool {
-        let Some(active) = &self.active else { return false };
+        let Some(active) = self.active.as_ref().filter(|it| !it.forgoes_keys) else { return false };
         let open_bytes =
             self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
         active.rest_after(open_bytes + bytes + active.keys.disk_bytes(), 1).is_none()
@@ -159,6 +159,18 @@ impl<D: Disk> Wal<D> {
             && !self.awaits_admitted()
             && !self.is_short()
             && self.may_roll(bytes, Priority::Client)
+    }
+
+    /// Returns true if the disk could take lists like that of the active segment for twice its contents. Otherwise
+    /// the segment does without one, or the copy of a segment that has none could exceed the space that it frees.
+    #[cold]
+    fn check_space_for_keys(&mut self) -> bool {
+        let active = self.active.as_mut().expect("the log has an active file");
+        active.forgoes_keys = self.disk.space().is_some_and(|(used_bytes, free_bytes)| {
+            let list_bytes = u128::from(used_bytes) * active.keys.disk_bytes() as u128;
+            u128::from(free_bytes) < 2 * list_bytes / active.bytes as u128
+        });
+        !active.forgoes_keys
     }
 
     /// Returns true if a record leaves the reserve when it starts a new segment.

@@ -99,6 +99,8 @@ struct ActiveSegment {
     commit_index: u32,
     toc: TocBuilder,
     keys: KeyList,
+    /// Set once records may take the space of the key list.
+    forgoes_keys: bool,
     /// The size of the record for which a request has started this segment, and since when the WAL is idle.
     started_for: Option<(usize, Option<Instant>)>,
 }
@@ -443,11 +445,7 @@ impl<D: Disk> Wal<D> {
         let FileMeta { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = FileMeta::new(FileState::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;
-        let bytes = bytes as usize;
-        let toc = TocBuilder::new(bytes);
-        let (end, keys, started_for) = (DATA_START, KeyList::default(), None);
-        self.active =
-            Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc, keys, started_for });
+        self.active = Some(self.rebuild_segment(file, &[]));
         self.update_totals();
     }
 

@@ -75,7 +75,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Rebuilds the state of a segment that recovery has scanned.
-    fn rebuild_segment(&self, file: FileId, entries: &[TocEntry]) -> ActiveSegment {
+    pub(super) fn rebuild_segment(&self, file: FileId, entries: &[TocEntry]) -> ActiveSegment {
         let FileMeta { id, data_end, bytes, .. } = *self.file(file);
         let bytes = bytes as usize;
         let toc = TocBuilder::from_entries(bytes, entries);
@@ -87,6 +87,7 @@ impl<D: Disk> Wal<D> {
             commit_index: 0,
             toc,
             keys: KeyList::default(),
+            forgoes_keys: false,
             started_for: None,
         }
     }

@@ -75,3 +75,17 @@ fn long_keys_are_not_compacted_forever() {
     fx.run_until_idle(&disk);
     assert_eq!(fx.stats().compacted_bytes, 0);
 }
+
+#[test]
+fn short_disk_spends_no_space_on_lists() {
+    for (free_bytes, has_list) in [(64 << 20, true), (5 << 20, false)] {
+        let (mut fx, disk) = filled(1 << 18, 20_000);
+        let capacity_bytes = Some(fx.stats().disk_bytes + free_bytes);
+        disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+        let key = |number: u32| [&number.to_le_bytes()[..], &[1; 450]].concat();
+        (0..1_500).for_each(|number| fx.set(&key(number), b""));
+        fx.run_until_idle(&disk);
+        let file = fx.store.log.file(fx.location_of(&key(750)).0);
+        assert_eq!(file.data_end < file.bytes / 4 * 3, has_list, "{free_bytes} bytes are free");
+    }
+}
