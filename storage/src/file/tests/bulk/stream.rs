@@ -12,10 +12,11 @@ fn stream(
     found: &mut Found,
     mut between: impl FnMut(&mut Fixture),
 ) {
-    let end = fx.store.survey_log(&|_| true).0.end;
+    let (end, mut seen) = (fx.store.survey_log(&|_| true).0.end, BTreeSet::new());
     while from < end {
         let mut visit = |it: &Mutation<'_>| {
             assert!(it.value.is_none_or(|value| value == VALUE));
+            assert!(seen.insert(it.version), "a record is visited twice");
             found.insert(it.key.to_vec(), (it.version, it.value.is_some()));
         };
         match fx.store.scan_log(from, end, &|_| true, &mut visit) {
