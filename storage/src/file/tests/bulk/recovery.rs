@@ -51,9 +51,10 @@ fn late_delta_revives_a_pruned_image() {
         fx.set(b"key", &new);
         assert_eq!(fx.store.dirty.len(), 1);
         fx.now = fx.now + 100 * SECOND;
-        churn(&mut fx, 2_000..2_400);
-        // The ledger records the sweep with a delay.
-        (0..200).for_each(|_| fx.tick_after(SECOND / 100));
+        churn(&mut fx, 2_000..2_100);
+        // A new file makes the ledger record the sweep. After a pause, the key would also get an image.
+        fx.roll();
+        churn(&mut fx, 2_100..2_200);
         assert_eq!(fx.store.dirty.len(), 1, "no later image has replaced the delta");
         assert!(fx.crash(&disk).read(b"key") == Ok(Some(new.clone())));
     }
