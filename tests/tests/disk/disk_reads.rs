@@ -41,16 +41,20 @@ fn commands_keep_order_behind_a_disk_read() {
             assert!(first.has_no_input());
             assert!(second.has_no_input());
             control.complete_read(&key);
-            let replies = [Value::Integer(2), ok(), Value::Integer(6)];
-            replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
+            assert_eq!([first.reply(), first.reply()], [Value::Integer(2), ok()]);
+            let sum = first.reply();
             assert_eq!(first.reply(), simple("PONG"));
             // The `APPEND` runs after the waiting `INCR`. The two connections are otherwise
-            // unordered, so the first one's `SET` and second `INCR` may run between the `APPEND`
-            // and the `GET`.
+            // unordered, so it may run before, between or after the `SET` and the second `INCR`.
+            let values: &[&str] = match sum {
+                Value::Integer(6) => &["20", "5", "6", "60"],
+                Value::Integer(51) => &["50", "51"],
+                _ => panic!("{sum:?}"),
+            };
             let len = second.reply();
             let value = second.reply();
             assert!(len == Value::Integer(2), "{len:?}");
-            assert!(["20", "5", "6", "60"].map(bulk).contains(&value), "{value:?}");
+            assert!(values.iter().any(|it| bulk(*it) == value), "{value:?}");
         }
     }
 }
