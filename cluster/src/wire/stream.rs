@@ -47,7 +47,7 @@ pub enum StreamAction {
 /// A request about the records in the log of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StreamRequest<'a> {
-    /// What to return.
+    /// Selects a survey or records. The cursors of a read are valid only in the log of the shard that issued them.
     pub action: StreamAction,
     /// The tokens to include, in ascending order.
     #[rkyv(with = Nested)]
