@@ -7,9 +7,9 @@
     bench/instructions.py DIR GRIDKV --check FILE     # fails on a regression against a file that --record has written
 
 One client sends pipelines of `--depth` exchanges, with default durability. Valkey has `appendfsync always`. GridKV
-runs on epoll, because Valgrind cannot see what io_uring writes to memory. Compaction and the expiry sweep depend on time,
-so they are not counted, and the instructions are those of the cheapest of several rounds. The bytes are the mean of all
-rounds, and include the padding of commits.
+runs on epoll, because Valgrind cannot see what io_uring writes to memory. Compaction, the expiry sweep and the
+latency windows depend on time, so they are not counted, and the instructions are those of the cheapest of several rounds.
+The bytes are the mean of all rounds, and include the padding of commits.
 """
 
 import argparse
@@ -29,7 +29,7 @@ DEPTH, ROUND_COUNT, COUNT = 64, 3, 50_000
 TOLERANCE, PADDING_BYTES = 1.1, 4096 // DEPTH
 VALGRIND = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--instr-atstart=no", "--compress-strings=no"]
 # The functions that are not counted. None of them may call another.
-BACKGROUND = ["*FileStorage<*>::compact", "*Core>::collect_expired"]
+BACKGROUND = ["*FileStorage<*>::compact", "*Core>::collect_expired", "*Recorder>::on_timer"]
 # The first pattern that matches the name of a function is its layer. Inlined code counts for its caller.
 LAYERS = {
     "Lua": r"lua|Luau",
@@ -192,7 +192,7 @@ def main():
     parser.add_argument("directory", help="a directory on the disk under test")
     parser.add_argument("servers", nargs="+")
     parser.add_argument("--only", nargs="+", choices=SHAPES, metavar="SHAPE")
-    parser.add_argument("--storage", choices=BACKGROUND, default="file")
+    parser.add_argument("--storage", choices=["file", "memory", "lsm"], default="file")
     parser.add_argument(
         "--cores", type=int, nargs="+", default=[1], help="a column for each number of cores and shards"
     )
