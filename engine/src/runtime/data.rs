@@ -251,7 +251,7 @@ fn reshard(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<
     let copy = |from: &Directory, to: &Directory| -> Result<(), Box<dyn std::error::Error>> {
         let window = RestoreWindow::up_to(gridkv_cluster::Version::MAX.timestamp);
         let restored = restore(std::slice::from_ref(from), window, to, method)?;
-        if restored.damaged_count + restored.missing_count > 0 {
+        if restored.has_damage() {
             return Err("some records cannot be read; see `gridkv check`".into());
         }
         Ok(())

@@ -85,14 +85,15 @@ pub const FUNCTIONS: &str = "functions";
 pub const RESTORED_USERS: &str = "users.acl";
 
 const LOCK: &str = "LOCK";
-const MANIFEST: &str = "MANIFEST";
+/// The file without which a directory is not a data directory.
+pub const MANIFEST: &str = "MANIFEST";
 const MANIFEST_TMP: &str = "MANIFEST.tmp";
 const SNAPSHOTS: &str = "snapshots";
 const SHARD_PREFIX: &str = "shard-";
 const IDENTITY_PREFIX: &str = "identity.";
 /// Some file systems have this directory at their root. It is tolerated so that a mount point can
 /// serve as the data directory.
-const LOST_AND_FOUND: &str = "lost+found";
+pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// Maximum size of a manifest, in bytes. A longer file is invalid.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;

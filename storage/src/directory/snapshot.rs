@@ -34,7 +34,7 @@
 //! - A snapshot is read-only. A node that ran on it would write to the original node's files
 //!   through the hard links.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ use std::time::SystemTime;
 
 use gridkv_cluster::model::cutoffs::Cutoffs;
 use gridkv_cluster::model::token::SLOT_COUNT;
-use gridkv_cluster::{Timestamp, TokenKey, Version};
+use gridkv_cluster::{Slot, Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -153,6 +153,20 @@ impl ClusterPart {
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         FileList::parse(bytes).ok()?.part
+    }
+
+    /// Returns true if this part has the records of a slot.
+    #[must_use]
+    pub fn contains(&self, slot: Slot) -> bool {
+        self.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot.number()))
+    }
+
+    /// Returns true if the quorum is recorded, and that many distinct members have a slot in these parts.
+    #[must_use]
+    pub fn have_quorum(parts: &[&Self], slot: Slot) -> bool {
+        let members = parts.iter().filter(|it| it.contains(slot)).map(|it| &it.member);
+        let count = members.collect::<BTreeSet<_>>().len();
+        parts.iter().filter_map(|it| it.quorum).max().is_some_and(|quorum| count >= quorum)
     }
 
     /// Returns the number of slots that fewer than `count` distinct members have in these parts.

@@ -16,7 +16,8 @@ const READ_ATTEMPTS_MAX: usize = 4;
 /// The files that make up a snapshot.
 #[derive(Clone, Debug)]
 pub struct SnapshotFiles {
-    path: PathBuf,
+    /// The directory of the snapshot.
+    pub path: PathBuf,
     /// Id of the data directory from which the snapshot was taken.
     pub directory_id: String,
     /// Metadata of the snapshot.

@@ -95,8 +95,9 @@ use self::log::{Append, Priority, Wal};
 pub use self::offline::slot_restore;
 pub use self::offline::{
     CollectionCheck, Collections, DamagedKey, Loss, OfflineError, Replacement, RestoreStats,
-    RestoreWindow, Retention, ShardCopy, ShardReport, check_shard, cuts_of_copies,
-    has_damaged_records, is_file_backend, read_copies, repair, restore, unused_range,
+    RestoreTarget, RestoreWindow, Retention, ShardCopy, ShardReport, check_shard, cuts_of_copies,
+    has_damaged_records, has_lost_segments, is_file_backend, read_copies, repair, restore,
+    unused_range,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;

@@ -1,10 +1,12 @@
 //! Cluster-wide snapshots, and restoring data directories from them.
 
+use std::path::Path;
+
 use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::data::{corrupt, temp_path, utf8};
 use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
@@ -69,6 +71,27 @@ fn cluster_snapshot_restores_into_one_node() {
         assert_eq!(client.cmd(&format!("GET key:{key}")), expected, "{key}");
     }
     assert_eq!(client.cmd("GET later"), Value::Null);
+}
+
+/// Two intact parts are a quorum, and one is not.
+#[test]
+#[ignore = "slow"]
+fn restore_skips_a_damaged_local_part() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with("--shards 2"));
+    let mut client = cluster.members[0].connect();
+    client.cmd_ok("GRIDKV CONSISTENCY all");
+    client.set_each(&numbered_keys(100), "value");
+    client.cmd_ok("SET victim a-value-to-corrupt");
+    let parts = snapshot_paths(&snapshot(&mut cluster, "whole"));
+    cluster.members.iter_mut().for_each(Member::kill);
+    let (root, parts) = (tempfile::tempdir().unwrap(), Vec::from_iter(&parts));
+    let restore = |name: &str| restore_into(utf8(&root.path().join(name)), &parts, &[]);
+
+    corrupt(Path::new(parts[1]), b"a-value-to-corrupt");
+    let skipped = format!("skipping {}, which is damaged", parts[1]);
+    assert_contains(restore("one").assert_success(), &[&skipped, "restored 101 keys"]);
+    corrupt(Path::new(parts[2]), b"a-value-to-corrupt");
+    restore("two").assert_failure("contains the 101 readable keys");
 }
 
 pub(crate) fn snapshot_paths(taken: &Finished) -> Vec<String> {

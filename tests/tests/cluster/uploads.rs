@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::data::temp_path;
+use gridkv_tests::data::{temp_path, wal_files};
 use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 
@@ -240,6 +240,41 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
     remote.restore("latest", "new", &[]).assert_failure("--from auto-1.");
     let restored = remote.restore("latest", "new", &["--partial"]);
     assert!(restored.stdout.contains("skipping") && restored.stdout.contains("restored 1 keys"));
+}
+
+/// Whatever has happened to a file of the node, an upload is listed as complete only if it restores, and vice versa.
+#[test]
+#[ignore = "slow"]
+fn listing_agrees_with_the_restore() {
+    const BLOCK: usize = 4_096;
+    let damages: [fn(&mut [u8], &[u8]); 6] = [
+        |_, _| {},
+        |file, _| file[..BLOCK].fill(0),
+        |file, _| file[100 * BLOCK..][..BLOCK].fill(0),
+        |file, _| file.rchunks_mut(BLOCK).take(1).for_each(|it| it.fill(0)),
+        |file, other| file[..BLOCK].copy_from_slice(&other[..BLOCK]),
+        |file, other| file.copy_from_slice(other),
+    ];
+    for (number, damage) in damages.into_iter().enumerate() {
+        let remote = Remote::new();
+        let node = remote.start_node();
+        let mut client = node.connect();
+        client.set_each(&numbered_keys(600), &"v".repeat(10_000));
+        // A snapshot waits until the files are sealed.
+        upload(&node, "first");
+        let files = wal_files(&remote.path("data/snapshots/first"));
+        let [mut first, second] = [0, 1].map(|it| std::fs::read(&files[it]).unwrap());
+        damage(&mut first, &second);
+        let file = std::fs::File::options().write(true).open(&files[0]).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &first, 0).unwrap();
+        file.sync_all().unwrap();
+        upload(&node, "second");
+        let listed = remote.list().into_iter().find(|it| it.starts_with("second")).unwrap();
+        let restored = remote.restore("second", "new", &[]);
+        let is_whole = restored.status.success();
+        assert_eq!(is_whole, restored.stdout.contains("restored 600 keys"), "{restored:?}");
+        assert_eq!(listed.ends_with("  complete"), is_whole, "{number}: {listed} {restored:?}");
+    }
 }
 
 /// Clients can neither set the upload command nor see its arguments. A hanging command blocks

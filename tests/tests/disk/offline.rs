@@ -58,7 +58,7 @@ fn check_distinguishes_intact_and_damaged_directories() {
     let mut reports = damaged.stdout.lines().filter(|it| it.contains("damage in "));
     let line = reports.next().unwrap();
     assert!(["segment ", "offset ", ".log"].iter().all(|part| line.contains(part)), "{line}");
-    assert!(damaged.stdout.contains("DAMAGED: 1 locations"), "{damaged:?}");
+    assert!(damaged.stdout.contains("DAMAGED: 1 locations, 99 keys are"), "{damaged:?}");
     let json = check(&data, &["--json"]);
     assert_eq!(json.status.code(), Some(1));
     let json: serde_json::Value = serde_json::from_str(&json.stdout).unwrap();
@@ -131,6 +131,20 @@ fn live_snapshot_is_checked_and_restored() {
     }
     assert_eq!(program.terminate().code(), Some(0));
     assert_eq!(check(&to, &[]).status.code(), Some(0));
+}
+
+/// Like a mount point, a symbolic link cannot be replaced by a rename.
+#[test]
+fn restore_fills_an_existing_directory() {
+    let (root, data) = temp_path("data");
+    let [volume, link] = ["volume", "link"].map(|name| root.path().join(name));
+    std::fs::create_dir_all(volume.join("lost+found")).unwrap();
+    std::os::unix::fs::symlink(&volume, &link).unwrap();
+    let program = start(&data, &[]);
+    program.connect().cmd_ok("SET key value");
+    let snapshot = program.connect().cmd_text("GRIDKV SNAPSHOT one");
+    run_cli(&["restore", "--from", &snapshot, "--data", utf8(&link)]).assert_success();
+    assert_eq!(start(&volume, &[]).connect().cmd("GET key"), bulk("value"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use gridkv_core::error::error_chain;
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 #[cfg(feature = "file")]
 use gridkv_storage::file as format;
@@ -61,7 +62,11 @@ pub(super) fn upload(
     let mut paths: Vec<&str> = snapshot.metadata().collect();
     paths.extend(snapshot.segments.iter().map(|(path, _)| path.as_str()));
     let members = cluster.map(|it| it.members.clone()).unwrap_or_default();
-    let part = UploadedPart::new(id_of(name, snapshot), owner);
+    let mut part = UploadedPart::new(id_of(name, snapshot), owner);
+    part.is_damaged = format::has_lost_segments(&snapshot.path).map_err(|it| error_chain(&it))?;
+    if part.is_damaged {
+        tracing::error!(name = name.as_str(), "a snapshot has files that are not its segments");
+    }
     upload_part(store, &LocalPart { part, members, paths, read: &read })
 }
 
@@ -195,6 +200,11 @@ fn trailing_zeros(bytes: &[u8]) -> Range<usize> {
 mod format {
     pub(super) const fn has_damaged_records(_: &[u8]) -> bool {
         false
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "the signature is that of the `file` backend")]
+    pub(super) const fn has_lost_segments(_: &std::path::Path) -> std::io::Result<bool> {
+        Ok(false)
     }
 
     pub(super) const fn unused_range(_: &[u8]) -> Option<std::ops::Range<usize>> {

@@ -1,7 +1,7 @@
 //! The thread that uploads a node's snapshots to a remote store.
 //!
 //! It has no queue: it uploads the snapshots in the data directory that are not marked as sent,
-//! newest first. An upload that fails or is interrupted by a restart is therefore retried for as
+//! the manual ones and the newest first. One that fails or is interrupted by a restart is retried for as
 //! long as its snapshot exists.
 //!
 //! It also uploads a snapshot again if some of its files have gone bad in the store.
@@ -220,7 +220,7 @@ impl UploadWorker {
     fn upload_pending(&mut self) -> Option<String> {
         let (mut tried, mut failure) = (Vec::new(), None);
         while !self.is_stopping() {
-            let unsent = match SnapshotFiles::pending_uploads(&self.snapshot_dir) {
+            let mut unsent = match SnapshotFiles::pending_uploads(&self.snapshot_dir) {
                 Ok(unsent) => unsent,
                 Err(error) => {
                     return self.record_failure("cannot list snapshots", &error.to_string());
@@ -231,6 +231,8 @@ impl UploadWorker {
                 Err(reason) => self.record_failure("cannot check uploaded snapshots", &reason),
             };
             self.shared.metrics().pending_count = unsent.len() as u64;
+            // On a slow link, there is always a newer automatic snapshot.
+            unsent.sort_by_key(|name| name.as_str().starts_with(SCHEDULED_PREFIX));
             let mut waiting = unsent.into_iter().chain(self.repairable());
             let Some(name) = waiting.find(|name| !tried.contains(name)) else {
                 return failure.or(prune_failure);

@@ -2,7 +2,7 @@
 //! [`Plan`], it creates the directory of one member of a new cluster, containing
 //! only that member's slots.
 //!
-//! The directory is filled under a temporary name and renamed when complete, so a node cannot be
+//! The directory is filled under a temporary name and moved when complete, so a node cannot be
 //! started on a partial restore.
 //!
 //! # Why the member's key is moved
@@ -13,6 +13,7 @@
 //! accepted new writes.
 
 mod catalog;
+mod destination;
 mod filter;
 mod plan;
 mod plan_file;
@@ -28,20 +29,24 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::encode_durable_state;
 use gridkv_cluster::{Slot, WallTime};
 use gridkv_core::error::error_chain;
-use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
+use gridkv_storage::directory::{
+    ClusterPart, Directory, DirectoryError, DirectorySettings, TOPOLOGY,
+};
 use gridkv_storage::disk::probe;
 use gridkv_storage::file::slot_restore::{SlotSource, restore_slots};
-use gridkv_storage::file::{RestoreStats, RestoreWindow};
+use gridkv_storage::file::{RestoreStats, RestoreTarget, RestoreWindow};
 use rustix::rand::{GetRandomFlags, getrandom};
 
+use self::destination::{RESTORING, check_unused, publish, work_path};
 pub use self::filter::KeyFilter;
 pub use self::plan::{PlanOptions, write_plan};
 use self::plan_file::directory_id;
 pub use self::plan_file::{Plan, PlannedSource};
 use self::scratch::Scratch;
 pub use self::sources::Selection;
-use self::sources::{Source, Sources, sibling_path, with_parts, with_sources, write_error};
+use self::sources::{Source, Sources, with_parts, with_sources, write_error};
 use crate::backup::remote::{UploadedPart, list_parts, owner};
+use crate::clock::wall_time;
 use crate::config::Config;
 use crate::runtime::identity_files::{certificate_path, key_path, load_key};
 
@@ -73,15 +78,6 @@ pub struct Restored {
     pub library_count: usize,
     /// The time of the snapshots.
     pub taken_at: WallTime,
-}
-
-fn check_unused(destination: &Path) -> Result<(), String> {
-    let name = destination.display();
-    let exists = destination.try_exists().map_err(|error| format!("{name}: {error}"))?;
-    if exists && std::fs::read_dir(destination).is_ok_and(|mut it| it.next().is_some()) {
-        return Err(format!("{name} exists and is not empty; restore into a new directory"));
-    }
-    Ok(())
 }
 
 /// Restores all slots of the snapshots, their users and their function libraries into one directory.
@@ -236,7 +232,7 @@ fn select_portions<'a>(
     plan: &Plan,
     planned_sources: Vec<(&PlannedSource, BTreeSet<Slot>)>,
     sources: &'a Sources<'a>,
-) -> Result<Vec<(&'a Source, BTreeSet<Slot>)>, String> {
+) -> Result<Vec<Portion<'a>>, String> {
     let is_planned = |source: &&Source| {
         let is_listed = plan.sources.iter().any(|it| it.directory == source.directory.id());
         is_listed && source.info.cut == plan.window.cut
@@ -277,11 +273,23 @@ fn directory_settings(
     Ok(DirectorySettings { shard_count, segment_bytes, token_secret })
 }
 
+/// A snapshot, and the slots to restore from it.
+type Portion<'a> = (&'a Source, BTreeSet<Slot>);
+
+/// Returns true if `intact` has a quorum of the replicas of each slot that `damaged` contains and should supply.
+fn can_replace(intact: &[Portion<'_>], (damaged, slots): &Portion<'_>) -> bool {
+    let parts = intact.iter().filter_map(|(source, _)| source.info.part.as_ref());
+    let parts: Vec<&ClusterPart> = parts.collect();
+    damaged.info.part.as_ref().is_some_and(|part| {
+        let mut supplied = slots.iter().filter(|slot| part.contains(**slot));
+        supplied.all(|slot| ClusterPart::have_quorum(&parts, *slot))
+    })
+}
+
 /// A restore job: the contents of the new directory.
 struct Restore<'a> {
     sources: &'a Sources<'a>,
-    /// The slots to restore from each snapshot.
-    portions: Vec<(&'a Source, BTreeSet<Slot>)>,
+    portions: Vec<Portion<'a>>,
     window: RestoreWindow,
     settings: DirectorySettings,
     id: u128,
@@ -300,18 +308,18 @@ impl Restore<'_> {
         }
         let temp_dir = match self.sources.scratch {
             Some(scratch) => scratch.restoring_path(),
-            None => sibling_path(destination, "restoring")?,
+            None => work_path(destination, RESTORING)?,
         };
         if temp_dir.exists() {
             let path = temp_dir.display();
             return Err(format!("{path} is left over from an interrupted restore; remove it"));
         }
-        let restored = self.populate(&temp_dir).and_then(|restored| {
-            std::fs::rename(&temp_dir, destination)
-                .and_then(|()| sync_parent(destination))
-                .map_err(|error| format!("cannot create {}: {error}", destination.display()))?;
-            Ok(restored)
-        });
+        let restored =
+            self.populate_from_intact(&temp_dir, &options.selection).and_then(|restored| {
+                publish(&temp_dir, destination)
+                    .map_err(|error| format!("cannot create {}: {error}", destination.display()))?;
+                Ok(restored)
+            });
         if restored.is_err() {
             // Report the original error, not a cleanup failure.
             let _ = std::fs::remove_dir_all(&temp_dir);
@@ -319,23 +327,48 @@ impl Restore<'_> {
         self.check(restored?, &destination.display().to_string())
     }
 
-    /// Writes the records and the additional files into the temporary directory, and syncs it.
-    fn populate(&self, temp_dir: &Path) -> Result<RestoreStats, String> {
+    /// Fills the temporary directory. Starts over without the damaged snapshots if the others can replace them,
+    /// because a snapshot that has lost a deletion would bring back the value.
+    fn populate_from_intact(
+        &self,
+        temp_dir: &Path,
+        selection: &Selection<'_>,
+    ) -> Result<RestoreStats, String> {
+        let (stats, indexes) = self.populate(temp_dir, &self.portions)?;
+        let mut intact = self.portions.clone();
+        let damaged: Vec<_> = indexes.into_iter().rev().map(|it| intact.remove(it)).collect();
+        if damaged.is_empty() || !damaged.iter().all(|it| can_replace(&intact, it)) {
+            return Ok(stats);
+        }
+        for (source, _) in damaged {
+            (selection.warn)(&format!("skipping {}, which is damaged", source.label));
+        }
+        std::fs::remove_dir_all(temp_dir).map_err(write_error(temp_dir))?;
+        Ok(self.populate(temp_dir, &intact)?.0)
+    }
+
+    /// Writes the records and the additional files into the temporary directory, and syncs it. Also returns the
+    /// indexes of the damaged portions.
+    fn populate(
+        &self,
+        temp_dir: &Path,
+        portions: &[Portion<'_>],
+    ) -> Result<(RestoreStats, BTreeSet<usize>), String> {
         let created = Directory::create_with_id(temp_dir, &self.settings, self.id);
         let directory = created.map_err(|error| error_chain(&error))?;
         let method = probe(temp_dir).map_err(write_error(temp_dir))?.method;
-        let portions = self.portions.iter();
-        let portions = portions.map(|(source, slots)| SlotSource {
+        let sources = portions.iter().map(|(source, slots)| SlotSource {
             snapshot: &source.directory,
             slots,
             is_standalone: source.info.part.is_none(),
         });
-        let portions: Vec<SlotSource<'_>> = portions.collect();
-        let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
+        let sources: Vec<SlotSource<'_>> = sources.collect();
+        let fetch = |index: usize, shard| self.sources.fetch(portions[index].0, shard);
         let filter = self.filter.map(|it| (it, it.slots()));
         let includes =
             |key: &[u8]| filter.as_ref().is_none_or(|(it, slots)| it.includes(slots, key));
-        let restored = restore_slots(&portions, &fetch, &includes, self.window, &directory, method);
+        let target = RestoreTarget { directory: &directory, method, now: wall_time() };
+        let restored = restore_slots(&sources, &fetch, &includes, self.window, target);
         let restored = restored.map_err(|error| error_chain(&error))?;
         for (name, bytes) in self.extra_files.iter().chain(&catalog::node_files(&self.catalog)) {
             sources::write_new(&temp_dir.join(name), bytes)?;
@@ -355,8 +388,9 @@ impl Restore<'_> {
                  the snapshot are damaged; their keys may be missing or have earlier values"
             ));
         }
-        let check = match (self.sources.snapshots.first(), fetched_bytes) {
-            (Some(local), None) => format!("`gridkv check --data {}`", local.label),
+        let check = match (&self.sources.snapshots[..], fetched_bytes) {
+            ([local], None) => format!("`gridkv check --data {}`", local.label),
+            (_, None) => "`gridkv check` on each snapshot".to_owned(),
             _ => "`gridkv check` on the node's own copy of the snapshot".to_owned(),
         };
         if damaged_count > 0 {
@@ -367,8 +401,8 @@ impl Restore<'_> {
         }
         if missing_count > 0 {
             return Err(format!(
-                "{destination} is missing {missing_count} keys that the snapshot should contain; \
-                 {check} may show why"
+                "{destination} contains the {key_count} readable keys, but {missing_count} records \
+                 of the snapshot are unreadable; {check} may show why"
             ));
         }
         let [user_count, library_count] =
@@ -376,11 +410,6 @@ impl Restore<'_> {
         let taken_at = self.window.cut.wall();
         Ok(Restored { stats, fetched_bytes, user_count, library_count, taken_at })
     }
-}
-
-fn sync_parent(path: &Path) -> std::io::Result<()> {
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
-    File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
 /// Returns at most 256 bytes from the kernel's random number generator.

@@ -15,7 +15,8 @@ use gridkv_core::error::error_chain;
 use gridkv_storage::directory::{Directory, SnapshotFiles};
 use gridkv_storage::file::Retention;
 
-use super::sources::{Selection, Source, sibling_path, write_error};
+use super::destination::{FETCHING, RESTORING, work_path};
+use super::sources::{Selection, Source, write_error};
 use crate::backup::remote::{RetryingStore, StoreError, UploadedFile, UploadedPart};
 
 /// The file that is locked while the directory is in use. It also shows that a restore has created the directory.
@@ -50,7 +51,7 @@ impl Scratch {
         destination: &Path,
         selection: &Selection<'_>,
     ) -> Result<Self, String> {
-        let path = sibling_path(destination, "fetching")?;
+        let path = work_path(destination, FETCHING)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(write_error(&path))?;
         let entry_count = std::fs::read_dir(&path).map_err(write_error(&path))?.count();
         if entry_count > 0 && !path.join(LOCK).exists() {
@@ -80,7 +81,7 @@ impl Scratch {
 
     /// Returns a path for the directory that is being restored.
     pub(super) fn restoring_path(&self) -> PathBuf {
-        self.path.join("restoring")
+        self.path.join(RESTORING)
     }
 
     fn folder(&self, part: &UploadedPart) -> PathBuf {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,8 +74,8 @@ pub(super) struct Sources<'a> {
 /// The work on snapshots. It is repeated if it fails on a remote part that is not needed.
 pub(super) type Work<'a, T> = &'a dyn Fn(&Sources<'_>) -> Result<T, String>;
 
-/// Runs `work` on the snapshots of `selection`; there is at least one. Fetched files go into a directory next to
-/// `destination`.
+/// Runs `work` on the snapshots of `selection`; there is at least one. Fetched files go into a working
+/// directory of `destination`.
 pub(super) fn with_sources<T>(
     selection: &Selection<'_>,
     destination: &Path,
@@ -249,16 +249,6 @@ fn check_origin(
         ));
     }
     Ok(())
-}
-
-/// Returns `destination` with `extension` appended.
-pub(super) fn sibling_path(destination: &Path, extension: &str) -> Result<PathBuf, String> {
-    let name = destination
-        .file_name()
-        .ok_or_else(|| format!("{} is not a valid file name", destination.display()))?;
-    let mut name = name.to_owned();
-    name.push(format!(".{extension}"));
-    Ok(destination.with_file_name(name))
 }
 
 /// Creates a new file with owner-only permissions, writes it and syncs it.

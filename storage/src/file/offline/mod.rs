@@ -30,7 +30,7 @@ use super::format::{
 };
 use super::index::{KeyId, Location};
 use super::log::{FileMeta, FileState};
-use super::recovery::inventory::{Expected, read};
+use super::recovery::inventory::{Expected, read, take_inventory};
 use super::recovery::scan::{Scan, scan};
 use super::recovery::{RecoveryOptions, RecoveryReport};
 use super::{FileOptions, FileStorage};
@@ -57,7 +57,7 @@ pub struct ShardReport {
     pub segment_count: usize,
     /// Records, including dead ones.
     pub record_count: u64,
-    /// Keys with a value.
+    /// Keys whose value is readable.
     pub key_count: u64,
     /// Bytes of their keys and values.
     pub payload_bytes: u64,
@@ -92,9 +92,11 @@ pub type CollectionCheck<'a> =
 pub struct RestoreStats {
     /// Restored keys.
     pub key_count: u64,
+    /// Those of them that have expired. A node does not serve them.
+    pub expired_count: u64,
     /// Bytes of their keys and values.
     pub payload_bytes: u64,
-    /// Regions of the source that could not be read.
+    /// Damaged regions of the source in which records may have been lost.
     pub damaged_count: u64,
     /// Keys that the source's index lists but whose records were not found.
     pub missing_count: u64,
@@ -105,14 +107,32 @@ pub struct RestoreStats {
 }
 
 impl RestoreStats {
+    /// Returns true if a part of the source could not be read.
+    #[must_use]
+    pub const fn has_damage(&self) -> bool {
+        self.damaged_count + self.missing_count > 0
+    }
+
     const fn add(&mut self, other: &Self) {
         self.key_count += other.key_count;
+        self.expired_count += other.expired_count;
         self.payload_bytes += other.payload_bytes;
         self.damaged_count += other.damaged_count;
         self.missing_count += other.missing_count;
         self.read_shard_count += other.read_shard_count;
         self.read_record_count += other.read_record_count;
     }
+}
+
+/// The new directory that a restore fills.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoreTarget<'a> {
+    /// An empty directory.
+    pub directory: &'a Directory,
+    /// How its files are made durable.
+    pub method: SyncMethod,
+    /// The time by which keys count as [expired](RestoreStats::expired_count).
+    pub now: WallTime,
 }
 
 /// A directory could not be checked or restored.
@@ -181,6 +201,48 @@ fn open_disk(path: &Path, method: SyncMethod) -> Result<DirectDisk, OfflineError
         .map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
 }
 
+fn expected_files(directory: &Directory) -> Expected {
+    match (Directory::is_snapshot(directory.path()), directory.has_extents()) {
+        (true, true) => Expected::SealedSegments,
+        (true, false) => Expected::Headers,
+        (false, _) => Expected::Ledger,
+    }
+}
+
+/// Returns true if a restore would find that the files of a snapshot are not its segments. Reads only their first
+/// and last blocks; [`has_damaged_records`] examines the rest.
+///
+/// # Errors
+///
+/// [`OfflineError`] if the snapshot cannot be read.
+pub fn has_lost_segments(snapshot: &Path) -> Result<bool, OfflineError> {
+    let (directory, _) = Directory::open_snapshot(snapshot)?;
+    let (segment_bytes, expected) =
+        (directory.segment_bytes() as usize, expected_files(&directory));
+    for index in 0..directory.shard_count() {
+        let path = directory.shard_path(index);
+        let mut disk = open_disk(&path, SyncMethod::Dsync)?;
+        let is_lost =
+            match take_inventory(&mut disk, segment_bytes, expected, directory.lineage(index)) {
+                Ok(inventory) => {
+                    inventory.damages.iter().any(Damage::loses_records)
+                        || inventory.segments.iter().any(|it| it.damage.is_some())
+                }
+                Err(source @ RecoveryError::Read { .. }) => {
+                    return Err(OfflineError::Open {
+                        directory: path.display().to_string(),
+                        source,
+                    });
+                }
+                Err(_) => true,
+            };
+        if is_lost || directory.has_replaced_segments(index)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 pub(super) fn recover_shard(
     directory: &Directory,
     index: u16,
@@ -188,12 +250,7 @@ pub(super) fn recover_shard(
 ) -> Result<(FileStorage<DirectDisk>, RecoveryReport), OfflineError> {
     let path = directory.shard_path(index);
     let options = options(directory, index);
-    let expected = match (Directory::is_snapshot(directory.path()), directory.has_extents()) {
-        (true, true) => Expected::SealedSegments,
-        (true, false) => Expected::Headers,
-        (false, _) => Expected::Ledger,
-    };
-    let lineage = directory.lineage(index);
+    let (expected, lineage) = (expected_files(directory), directory.lineage(index));
     let recovery = RecoveryOptions { cut, is_offline: true, expected, lineage };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
     let (mut store, mut report) =
@@ -232,7 +289,6 @@ pub fn check_shard(
     is_intact: CollectionCheck<'_>,
 ) -> Result<ShardReport, OfflineError> {
     let (mut store, recovered) = recover_shard(directory, index, Timestamp(u64::MAX))?;
-    let totals = store.index.totals();
     let stats = store.log_stats().unwrap_or_default();
     let mut report = ShardReport {
         shard: index,
@@ -240,7 +296,7 @@ pub fn check_shard(
         torn_bytes: recovered.torn_bytes,
         damages: recovered.damages,
         version_max: store.log.version_max,
-        key_count: totals.key_count - totals.hidden_count,
+        key_count: 0,
         payload_bytes: store.stats().payload_bytes,
         live_bytes: stats.live_bytes,
         disk_bytes: stats.disk_bytes,
@@ -251,12 +307,17 @@ pub fn check_shard(
         store.check_file(number, &mut report).map_err(|source| store.open_error(source))?;
         let mut roots = Vec::new();
         store.visit_live(number, &mut |record| {
-            let is_root = record.value_type == ValueType::Collection && !is_hidden(record.key);
-            roots.extend(is_root.then(|| mutation::encode(record)));
+            if !is_hidden(record.key) {
+                report.key_count += 1;
+                if record.value_type == ValueType::Collection {
+                    roots.push(mutation::encode(record));
+                }
+            }
             Ok(())
         })?;
         for root in roots.iter().filter_map(|root| mutation::access(root).ok()) {
             if !is_intact(&root, &mut |key| store.read_value(key)) {
+                report.key_count -= 1;
                 report.damaged_keys.push(root.key.to_vec());
             }
         }

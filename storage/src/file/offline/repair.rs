@@ -12,7 +12,7 @@ use gridkv_cluster::{Mutation, Timestamp, ValueType, Version, WallTime};
 
 use super::restore::{MergeSource, Opened, Retention, Sink, copy_live};
 use super::writers::write_shards;
-use super::{OfflineError, RestoreStats, RestoreWindow};
+use super::{OfflineError, RestoreStats, RestoreTarget, RestoreWindow};
 use crate::directory::Directory;
 use crate::disk::{BLOCK_BYTES, DirectDisk, Disk, FileId, SyncMethod};
 use crate::file::format::{
@@ -105,7 +105,7 @@ pub fn repair(
     };
     let (cuts, shards) = (source.cuts(Timestamp(u64::MAX))?, &source.shards);
     let mut losses = Vec::new();
-    write_shards(to, method, |writers| {
+    write_shards(RestoreTarget { directory: to, method, now: collections.now() }, |writers| {
         let copy = |number: usize, opened| {
             writers.with_sink(|sink| {
                 repair_shard(opened, shards[number].1, cuts[number], collections, sink)

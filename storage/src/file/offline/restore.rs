@@ -8,11 +8,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::{Mutation, Timestamp, Version};
+use gridkv_cluster::{Mutation, Timestamp, Version, WallTime};
 
 use super::cuts::consistent_cuts;
 use super::writers::write_shards;
-use super::{OfflineError, RestoreStats, RestoreWindow, recover_shard};
+use super::{OfflineError, RestoreStats, RestoreTarget, RestoreWindow, recover_shard};
 use crate::backend::Options;
 use crate::directory::Directory;
 use crate::disk::{DirectDisk, Disk, SyncMethod};
@@ -61,7 +61,8 @@ pub fn restore(
         has_recovery_point: from.len() == 1,
         fetch: &|_| Ok(Retention::Kept),
     };
-    source.restore_into(window, to, method, &|_, _| true)
+    let target = RestoreTarget { directory: to, method, now: WallTime::EPOCH };
+    source.restore_into(window, target, &|_, _| true, &mut |_| {})
 }
 
 /// Checks that keys keep their slots. The pages of a collection could not follow it to another.
@@ -137,13 +138,13 @@ pub(super) struct MergeSource<'a> {
 
 impl MergeSource<'_> {
     /// Writes the live records into a new directory, except those that another shard has deleted. `includes`
-    /// selects the keys of each shard.
+    /// selects the keys of each shard, and `on_damage` receives the number of each damaged one.
     pub(super) fn restore_into(
         &self,
         window: RestoreWindow,
-        to: &Directory,
-        method: SyncMethod,
+        target: RestoreTarget<'_>,
         includes: &(dyn Fn(usize, &[u8]) -> bool + Sync),
+        on_damage: &mut dyn FnMut(usize),
     ) -> Result<RestoreStats, OfflineError> {
         let (cuts, mut deleted) = (self.cuts(window.cut)?, Deletions::new(window));
         if self.are_replicas {
@@ -154,7 +155,7 @@ impl MergeSource<'_> {
             };
             self.read_each(&cuts, collect, |own| deleted.merge(own))?;
         }
-        write_shards(to, method, |writers| {
+        write_shards(target, |writers| {
             let copy = |number, opened| {
                 let is_wanted =
                     |it: &Mutation<'_>| includes(number, it.key) && !deleted.supersedes(it);
@@ -162,6 +163,9 @@ impl MergeSource<'_> {
             };
             let mut restored = RestoreStats::default();
             self.read_each(&cuts, copy, |read| {
+                if read.has_damage() {
+                    on_damage(restored.read_shard_count as usize);
+                }
                 restored.add(&read);
                 let (done, of) = (restored.read_shard_count, self.shards.len());
                 tracing::info!(done, of, "finished reading a source shard");
@@ -228,7 +232,7 @@ pub(super) fn copy_live<D: Disk>(
         })?;
     }
     Ok(RestoreStats {
-        damaged_count: recovered.damages.len() as u64,
+        damaged_count: recovered.damages.iter().filter(|it| it.loses_records()).count() as u64,
         missing_count,
         read_shard_count: 1,
         read_record_count: record_count,

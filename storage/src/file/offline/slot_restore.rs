@@ -9,9 +9,8 @@ use std::collections::BTreeSet;
 use gridkv_cluster::{ShardRange, Slot};
 
 use super::restore::{MergeSource, Retention, check_placement};
-use super::{OfflineError, RestoreStats, RestoreWindow};
+use super::{OfflineError, RestoreStats, RestoreTarget, RestoreWindow};
 use crate::directory::Directory;
-use crate::disk::SyncMethod;
 
 /// The slots to restore from one snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +32,8 @@ impl SlotSource<'_> {
     }
 }
 
-/// Fills a new directory with the merged records of the sources, restricted to a window.
+/// Fills a new directory with the merged records of the sources, restricted to a window. Also returns
+/// the indexes of the sources that are damaged.
 ///
 /// `fetch` is called with the source's index and the shard's index before each read of a shard. No
 /// [transient](Retention::Transient) shard is open during the call. Records whose key `includes` rejects are skipped.
@@ -46,12 +46,11 @@ pub fn restore_slots(
     fetch: &dyn Fn(usize, u16) -> Result<Retention, String>,
     includes: &(dyn Fn(&[u8]) -> bool + Sync),
     window: RestoreWindow,
-    to: &Directory,
-    method: SyncMethod,
-) -> Result<RestoreStats, OfflineError> {
+    to: RestoreTarget<'_>,
+) -> Result<(RestoreStats, BTreeSet<usize>), OfflineError> {
     let mut shards: Vec<(usize, u16)> = Vec::new();
     for (index, source) in from.iter().enumerate() {
-        check_placement(source.snapshot, to)?;
+        check_placement(source.snapshot, to.directory)?;
         shards.extend(source.shards().into_iter().map(|shard| (index, shard)));
     }
     let source = MergeSource {
@@ -60,8 +59,11 @@ pub fn restore_slots(
         has_recovery_point: matches!(from, [only] if only.is_standalone),
         fetch: &|number| fetch(shards[number].0, shards[number].1).map_err(OfflineError::Fetch),
     };
-    let token_key = to.token_key();
-    source.restore_into(window, to, method, &|number, key| {
+    let (token_key, mut damaged) = (to.directory.token_key(), BTreeSet::new());
+    let is_wanted = |number: usize, key: &[u8]| {
         from[shards[number].0].slots.contains(&token_key.slot(key)) && includes(key)
-    })
+    };
+    let on_damage = &mut |number: usize| _ = damaged.insert(shards[number].0);
+    let stats = source.restore_into(window, to, &is_wanted, on_damage)?;
+    Ok((stats, damaged))
 }

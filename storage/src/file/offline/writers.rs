@@ -6,7 +6,7 @@ use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Instant, Mutation, ShardRange, WallTime};
 
 use super::restore::Sink;
-use super::{OfflineError, RestoreStats, file_options, open_disk, options};
+use super::{OfflineError, RestoreStats, RestoreTarget, file_options, open_disk, options};
 use crate::backend::{Error, Keyspace as _, Log as _, LossPolicy, Records as _, Stats};
 use crate::directory::Directory;
 use crate::disk::{DirectDisk, Disk as _, SyncMethod};
@@ -52,24 +52,21 @@ impl Writers<'_> {
     }
 }
 
-/// Makes durable in `to` what `produce` writes, and adds the number and the size of the keys to its result.
+/// Makes durable in the target what `produce` writes, and adds the number and the size of the keys to its result.
 pub(super) fn write_shards(
-    to: &Directory,
-    method: SyncMethod,
+    RestoreTarget { directory: to, method, now }: RestoreTarget<'_>,
     produce: impl FnOnce(&Writers<'_>) -> Result<RestoreStats, OfflineError>,
 ) -> Result<RestoreStats, OfflineError> {
     let restored = std::thread::scope(|scope| {
         let start = |index| {
             let (queue, batches) = crossbeam_channel::bounded(QUEUE_LEN);
-            (queue, scope.spawn(move || TargetShard::open(to, index, method)?.fill(&batches)))
+            (queue, scope.spawn(move || TargetShard::open(to, index, method)?.fill(&batches, now)))
         };
         let (queues, threads): (_, Vec<_>) = (0..to.shard_count()).map(start).unzip();
         let produced = produce(&Writers { to, queues });
         let mut written = RestoreStats::default();
         for thread in threads {
-            let Stats { key_count, payload_bytes, .. } =
-                thread.join().expect("writing a shard does not panic")?;
-            written.add(&RestoreStats { key_count, payload_bytes, ..RestoreStats::default() });
+            written.add(&thread.join().expect("writing a shard does not panic")?);
         }
         written.add(&produced?);
         Ok::<_, OfflineError>(written)
@@ -99,7 +96,11 @@ impl TargetShard {
     }
 
     /// Applies the records of all batches, and closes the store.
-    fn fill(mut self, batches: &Receiver<Vec<u8>>) -> Result<Stats, OfflineError> {
+    fn fill(
+        mut self,
+        batches: &Receiver<Vec<u8>>,
+        now: WallTime,
+    ) -> Result<RestoreStats, OfflineError> {
         for batch in batches {
             for record in List::<Mutation<'_>>::new(&batch).iter() {
                 let token = self.store.token_key.token(record.key);
@@ -110,8 +111,13 @@ impl TargetShard {
             }
             self.store.tick(Instant::ZERO);
         }
-        let stats = self.store.stats();
-        self.close().map(|()| stats)
+        let Stats { key_count, payload_bytes, .. } = self.store.stats();
+        let mut written = RestoreStats { key_count, payload_bytes, ..RestoreStats::default() };
+        self.store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| {
+            let is_key = !meta.is_tombstone && !meta.is_hidden;
+            written.expired_count += u64::from(is_key && !meta.is_live(now));
+        });
+        self.close().map(|()| written)
     }
 
     fn wait(&mut self) {

@@ -59,7 +59,7 @@ impl SegmentInfo {
 
 /// The files of a directory.
 #[derive(Default)]
-pub(super) struct Inventory {
+pub(crate) struct Inventory {
     /// Indexed by file number.
     pub(crate) files: Vec<Option<FileMeta>>,
     pub(crate) segments: Vec<SegmentInfo>,
@@ -127,7 +127,7 @@ impl HeaderState {
 }
 
 /// Reads the header and the trailer of every file. The segments are returned in WAL order.
-pub(super) fn take_inventory<D: Disk>(
+pub(crate) fn take_inventory<D: Disk>(
     disk: &mut D,
     segment_bytes: usize,
     expected: Expected,
@@ -266,6 +266,9 @@ impl Inventory {
                 return Err(RecoveryError::UnknownFormat { file: name, format });
             }
             HeaderState::Blank | HeaderState::Damaged => {
+                return self.add_headerless(disk, file, bytes, &header_state);
+            }
+            HeaderState::Torn(_) if self.expected == Expected::SealedSegments => {
                 return self.add_headerless(disk, file, bytes, &header_state);
             }
             HeaderState::Torn(headers) => {

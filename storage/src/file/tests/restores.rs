@@ -7,7 +7,7 @@ use gridkv_cluster::DatabaseZero;
 use super::*;
 use crate::disk::SyncMethod;
 use crate::file::offline::slot_restore::{SlotSource, restore_slots};
-use crate::file::{RestoreStats, RestoreWindow, restore};
+use crate::file::{RestoreStats, RestoreTarget, RestoreWindow, restore};
 
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
@@ -41,10 +41,12 @@ fn slot_restore_merges_only_selected_slots() {
     let low: Vec<[u8; 1]> =
         keys.filter(|key| DatabaseZero::Sharded.slot(key).number() < 8_192).take(3).collect();
     let [deleted, kept, foreign] = &low[..] else { panic!("half of all keys are low") };
+    let expires_at = START + Duration::from_secs(1);
     let from = [make("late", 1), make("current", 2)];
     for directory in &from {
         let mut shard = open_shard(directory, 0);
         let values = low.iter().map(|key| Mutation::new(key, Some(b"v"), contract::version(1)));
+        let values = values.map(|value| value.with_expiry(Some(expires_at)));
         let deletion = Mutation::new(deleted, None, contract::version(2));
         for mutation in values.chain((directory.shard_count() == 2).then_some(deletion)) {
             shard.apply(shard.token_key.token(mutation.key), &mutation, START).unwrap();
@@ -59,8 +61,10 @@ fn slot_restore_merges_only_selected_slots() {
     let fetch =
         |_, shard| if shard == 0 { Ok(Retention::Transient) } else { Err("not wanted".to_owned()) };
     let window = RestoreWindow::up_to(contract::version(2).timestamp);
-    let restored =
-        restore_slots(&sources, &fetch, &|_| true, window, &make("new", 1), SyncMethod::Dsync);
-    let RestoreStats { key_count, missing_count, read_shard_count, .. } = restored.unwrap();
-    assert_eq!((key_count, missing_count, read_shard_count), (1, 0, 2));
+    let to =
+        RestoreTarget { directory: &make("new", 1), method: SyncMethod::Dsync, now: expires_at };
+    let restored = restore_slots(&sources, &fetch, &|_| true, window, to);
+    let RestoreStats { key_count, expired_count, missing_count, read_shard_count, .. } =
+        restored.unwrap().0;
+    assert_eq!((key_count, expired_count, missing_count, read_shard_count), (1, 1, 0, 2));
 }

@@ -135,6 +135,9 @@ fn print_summary(restored: &Restored, destination: &Path) {
         destination.display(),
         fetched.unwrap_or_default()
     ));
+    if stats.expired_count > 0 {
+        print_line(&format!("{} of these keys have expired", stats.expired_count));
+    }
     if *user_count > 0 {
         let file = destination.join(RESTORED_USERS);
         print_line(&format!("restored {user_count} users into {}", file.display()));
