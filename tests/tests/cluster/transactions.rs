@@ -113,7 +113,25 @@ fn only_writes_abort_a_watch() {
 #[test]
 #[ignore = "slow"]
 fn watch_notices_exactly_the_changes() {
-    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    check_watches(&Spec::file());
+}
+
+/// Most watchers are on a node that has no replica of the key.
+#[test]
+#[ignore = "slow"]
+fn watch_needs_no_local_replica() {
+    check_watches(&Spec::memory().with("--replicas 1"));
+}
+
+/// This store must read the disk to learn that a key is absent.
+#[test]
+#[ignore = "slow"]
+fn watch_works_on_lsm() {
+    check_watches(&Spec::lsm());
+}
+
+fn check_watches(spec: &Spec) {
+    let mut cluster = Cluster::start_ready(3, spec);
     for (database, node) in [(0, 0), (0, 1), (1, 2)] {
         let [mut watcher, mut other] = [node, 1].map(|it| cluster.members[it].connect());
         check_replies(&mut other, &format!("SELECT {database}; FLUSHDB"));

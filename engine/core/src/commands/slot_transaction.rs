@@ -8,6 +8,8 @@
 //!
 //! Each request follows as its argument count and its arguments, or as 0 and its reply if that is
 //! already known. `key` selects the slot. `BLOCK_RO` does not write, so its outcome is never unknown.
+//!
+//! `GRIDKV WATCHSTATE key` returns the `STATE` of a key. Only the leader knows the tombstone of an absent one.
 
 use std::borrow::Cow;
 
@@ -17,6 +19,7 @@ use super::table::RULE_NAMES;
 use super::table::lookup;
 use crate::acl::User;
 use crate::error::{Halt, Wait};
+use crate::exec::equivalent::EquivalentCommand;
 use crate::exec::job::Access;
 use crate::exec::requests::{Grouping, Request, run_requests};
 use crate::exec::scope::{Ending, PermissionCheck, Reach, TxnScope};
@@ -24,7 +27,7 @@ use crate::exec::transaction::{Transaction, Watch};
 use crate::exec::{Flag, KeyCall, Run, text};
 use crate::pubsub::published;
 use crate::resp::failure::{Failure, Result};
-use crate::resp::{Protocol, Reply};
+use crate::resp::{Protocol, Reply, Value};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{RequestId, View};
 
@@ -39,6 +42,8 @@ const ONCE: &[u8] = b"once";
 
 /// Asks for the commands of the transaction's scripts.
 const MONITORED: &[u8] = b"monitored";
+
+const INTERNAL: &str = "ERR this command is internal to the nodes of a cluster";
 
 /// Returns the first of `keys` if there is one and all are in its slot.
 pub fn routing_key<'k>(
@@ -124,6 +129,24 @@ fn parse_watch(key: &[u8], arg: &[u8]) -> Option<Watch> {
     Some(watch)
 }
 
+/// Returns the command that captures the state of `key` at its leader. The watch in its result lacks the key.
+pub fn watch_command(key: &[u8]) -> EquivalentCommand<Watch> {
+    let decode = |reply| match reply {
+        Value::Bulk(state) => parse_watch(&[], &state),
+        _ => None,
+    };
+    EquivalentCommand { args: [b"GRIDKV", &b"WATCHSTATE"[..], key].map(Vec::from).into(), decode }
+}
+
+/// `GRIDKV WATCHSTATE`
+pub(super) fn watch_state(call: &mut KeyCall<'_, '_>) -> Result {
+    if call.view.leader_slot().is_none() {
+        return Err(Failure::text(INTERNAL));
+    }
+    call.reply.bulk(format_watch(&Watch::capture(call.view, call.key)?).as_bytes());
+    Ok(())
+}
+
 /// Parses and removes the optional user that precedes the requests of a transaction.
 fn take_user(args: &mut &[&[u8]]) -> Result<Option<User>> {
     let [PERMISSIONS, name, rules, rest @ ..] = *args else { return Ok(None) };
@@ -147,7 +170,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         args => (None, args),
     };
     if call.view.leader_slot().is_none() && once.is_none() {
-        return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
+        return Err(Failure::text(INTERNAL));
     }
     let mut watches = Vec::new();
     while let [WATCH, key, state, rest @ ..] = args {

@@ -93,12 +93,12 @@ pub struct Watch {
 
 impl Watch {
     /// Captures the current state of a key. This loads the value, because the field expiries are
-    /// stored in it. In a cluster, `alarm` must keep the tombstones from before this call on.
+    /// stored in it. In a cluster, it must run at the key's leader, and [`Watch::with_alarm`] must follow.
     ///
     /// # Errors
     ///
     /// As [`View::peek`].
-    pub fn capture(view: &mut View, key: Key<'_>, alarm: Option<&Alarm>) -> Result<Self> {
+    pub fn capture(view: &mut View, key: Key<'_>) -> Result<Self> {
         let mut watch = Self { key: key.bytes.to_vec(), ..Self::default() };
         if let Some(record) = view.peek(key)? {
             watch.version = Some(content_version(record));
@@ -107,13 +107,23 @@ impl Watch {
             watch.field_expires_at = next_field_expiry(view, key)?;
         } else if !view.is_dry_run() && view.leader_slot().is_none() {
             watch.alarm = Some(view.inspect(key, |shard, key| shard.absences.watch(key.token))?);
-        } else if alarm.is_some() {
+        } else if view.is_in_batch() {
             // A leader that reads an expired record replaces it by a tombstone.
-            let buffered = view.is_in_batch().then_some(view.batch.read_version());
-            watch.tombstone = Some(view.tombstone_version(key)?).max(buffered);
-            watch.alarm = alarm.cloned();
+            watch.tombstone = Some(view.batch.read_version());
+        } else {
+            watch.tombstone = Some(view.tombstone_version(key)?);
         }
         Ok(watch)
+    }
+
+    /// Adds the alarm that has kept all tombstones since before the capture. Without one, they are not compared.
+    #[must_use]
+    pub fn with_alarm(mut self, alarm: Option<&Alarm>) -> Self {
+        if self.tombstone.is_some() {
+            self.tombstone = self.tombstone.filter(|_| alarm.is_some());
+            self.alarm = alarm.cloned();
+        }
+        self
     }
 
     /// Returns true if its alarm is set.

@@ -306,6 +306,10 @@ impl Core {
         job: &mut (dyn Job + 'static),
         attempt: &mut Attempt,
     ) -> Option<Result<DurablePoints, Error>> {
+        debug_assert!(
+            !self.shards.stores().any(|it| it.must_retry()),
+            "an earlier call has left its waits, which would make this job run twice"
+        );
         let written = job.token().filter(|_| job.access() == Access::Write);
         let set_single_write = |shards: &mut Shards, is_single| {
             written.inspect(|it| {

@@ -141,11 +141,13 @@ impl Core {
             && let Some(step) =
                 self.sweep.ready.pop_front().or_else(|| suspect(&self.shards).map(Step::Check))
         {
-            let key = match step {
-                Step::Delete(id, _) => Some(self.shards.shard(Token(id.token)).owners.root_key(id)),
-                _ => None,
+            let Step::Delete(id, _) = step else {
+                self.start_sweep_step(step, None);
+                continue;
             };
-            self.start_sweep_step(step, key);
+            if let Some(key) = self.shards.shard(Token(id.token)).owners.root_key(id) {
+                self.start_sweep_step(step, Some(key));
+            }
         }
         if !self.sweep.is_paging {
             let may_page = |it: &Shard| self.replication.is_none() && !it.is_low_on_space();

@@ -205,9 +205,9 @@ impl Owners {
         self.state.borrow_mut().suspects.pop_front()
     }
 
-    /// Returns the last known key of a suspect's root.
-    pub(crate) fn root_key(&self, id: Id) -> Vec<u8> {
-        self.state.borrow().entries[&id].root_key.clone()
+    /// Returns the last known key of a suspect's root, or `None` if its pages are known to be gone.
+    pub(crate) fn root_key(&self, id: Id) -> Option<Vec<u8>> {
+        Some(self.state.borrow().entries.get(&id)?.root_key.clone())
     }
 
     /// Returns true if a page has been deleted since the last call.

@@ -284,15 +284,16 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut View, &[u8]) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
-        self.on_owner_with_payload(access, key, 0, work).await
+        self.on_owner_with(access, key, 0, ReplicationHooks::default(), work).await
     }
 
-    /// Like [`Handle::on_owner`], for work that holds `payload_bytes` in addition to its key.
-    async fn on_owner_with_payload<T: Send + 'static>(
+    /// Like [`Handle::on_owner`], for work that holds `payload_bytes` in addition to its key, or has `hooks`.
+    pub(crate) async fn on_owner_with<T: Send + 'static>(
         &self,
         access: Access,
         key: Vec<u8>,
         payload_bytes: usize,
+        hooks: ReplicationHooks<T>,
         mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Halt> + Send + 'static,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
@@ -300,7 +301,7 @@ impl Handle {
         let header =
             JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at, plan: None };
         let work = move |view: &mut View| work(view, &key);
-        let (job, receiver) = retryable_with_key(header, token, work, ReplicationHooks::default());
+        let (job, receiver) = retryable_with_key(header, token, work, hooks);
         let core = self.node().layout.core_of(token);
         self.caller.post(core, Message::Job(job)).await?;
         let result = self.caller.wait_for(receiver).await.flatten();

@@ -4,7 +4,7 @@ use gridkv_core::commands::embedded::hashes::HashWrite;
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::{Call, Current, Update};
 use gridkv_core::error::{Error, Halt, OnceRefusal};
-use gridkv_core::exec::job::Access;
+use gridkv_core::exec::job::{Access, ReplicationHooks};
 use gridkv_core::shard::{RequestId, SetOptions, SetOutcome};
 
 use super::Handle;
@@ -160,7 +160,9 @@ impl Once {
         let once = move |shard: &mut View, key: &[u8]| {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
-        self.handle.on_owner_with_payload(Access::Write, key.to_vec(), bytes, once).await
+        self.handle
+            .on_owner_with(Access::Write, key.to_vec(), bytes, ReplicationHooks::default(), once)
+            .await
     }
 }
 

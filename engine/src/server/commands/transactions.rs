@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::slot_transaction::watch_command;
 use gridkv_core::error::Error;
-use gridkv_core::exec::job::Access;
+use gridkv_core::exec::job::{Access, ReplicationHooks};
 use gridkv_core::exec::transaction::Watch;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::session::Host as _;
@@ -90,7 +91,7 @@ async fn capture(
                 if shard.store().shard.is_on_disk(key) {
                     on_disk.push(bytes.clone());
                 } else {
-                    captured.push(Watch::capture(shard, key, None)?);
+                    captured.push(Watch::capture(shard, key)?);
                 }
             }
             Ok((captured, on_disk))
@@ -103,10 +104,12 @@ async fn capture(
         remaining.extend(on_disk);
     }
     for key in remaining {
-        let alarm = alarm.clone();
-        let read =
-            move |view: &mut View, key: &[u8]| Watch::capture(view, view.key(key), alarm.as_ref());
-        watches.push(handle.on_owner(Access::Read, key, read).await?);
+        // Members without alarms do not know the command either.
+        let equivalent = alarm.is_some().then(|| watch_command(&key));
+        let hooks = ReplicationHooks { equivalent, ..ReplicationHooks::default() };
+        let read = |view: &mut View, key: &[u8]| Watch::capture(view, view.key(key));
+        let watch = handle.on_owner_with(Access::Read, key.clone(), 0, hooks, read).await?;
+        watches.push(Watch { key, ..watch }.with_alarm(alarm.as_ref()));
     }
     Ok(watches)
 }

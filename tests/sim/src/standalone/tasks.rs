@@ -50,7 +50,7 @@ impl Connection {
         for key in keys {
             let (token, key) = (token_of(key), key.clone());
             let (job, job_result) = job::retryable(move |shards| {
-                Watch::capture(shards.by_token(token), Key { bytes: &key, token }, None)
+                Watch::capture(shards.by_token(token), Key { bytes: &key, token })
             });
             watches.push(self.call(self.core_of(token), job, job_result).await?);
         }

@@ -235,6 +235,8 @@ pub(super) const ROWS: &[Command] = &[
     command("gridkv|snapshots", 2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the node's snapshots, each with its kind, its size and the bytes that only it holds.")
         .with_flag(Flag::NoMulti),
+    command("gridkv|watchstate", 3, &[Flag::ReadOnly, Flag::Internal], "server", "1.0.0", Run::Key(slot_transaction::watch_state),
+        "Returns the state of a key for a watch. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, READS),
     command("gridkv|with", -4, SECRET_CONNECTION, "server", "1.0.0", Run::WithLevel,
         "Runs a command at the specified consistency level."),
     command("hello", -1, PRE_AUTH, "connection", "6.0.0", Run::Session,

@@ -331,7 +331,12 @@ impl SlotRequest {
                         let mut exchange = remote.task.exchange();
                         (std::mem::take(&mut exchange.wanted), exchange.query.take())
                     };
-                    query.into_iter().for_each(|mut it| _ = (it.work)(view.store()));
+                    if let Some(mut query) = query
+                        && (query.work)(view.store()).is_err()
+                    {
+                        // The task learns of the failure, and does not wait for this node's store.
+                        view.store().discard_waits();
+                    }
                     // The round trip renews a reservation, and lets other work run meanwhile.
                     remote.is_paused = wanted.is_empty();
                     let own = remote.is_paused.then(|| self.request.key());

@@ -143,6 +143,10 @@ impl Replication {
             reply_bytes: 0,
         };
         let needs_loaded = self.slots.handle(now, node, &mut host, slot, event);
+        debug_assert!(
+            !shards.store(slot.slot.first()).must_retry(),
+            "a slot starts or discards its waits"
+        );
         if !needs_loaded && !self.hosts.tickets.is_empty() {
             self.hosts
                 .tickets

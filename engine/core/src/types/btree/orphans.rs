@@ -57,7 +57,7 @@ fn peek_store<'a>(store: &'a mut Store, key: &[u8]) -> Result<Option<Record<'a>>
 
 /// Resolves a suspect if the local store shows nothing to delete. Returns true if it did.
 pub(crate) fn try_resolve(store: &mut Store, id: Id) -> Result<bool> {
-    let key = store.shard.owners.root_key(id);
+    let Some(key) = store.shard.owners.root_key(id) else { return Ok(true) };
     let token = store.shard.token_key.token(&key);
     let root = peek_store(store, &key)?;
     let is_tidy = root.is_some_and(|it| !has_detached(it.value));
