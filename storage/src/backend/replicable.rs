@@ -138,6 +138,10 @@ pub trait Replicable {
         Step::Done(end)
     }
 
+    /// Visits the tokens and versions of the values in `span` that scans omit because they are corrupt. Takes time
+    /// linear in the number of its records if the store has such values, and constant time otherwise.
+    fn scan_corrupt(&self, _span: TokenRange, _visit: &mut dyn FnMut(Token, Version)) {}
+
     /// Purges the records and tombstones of the tokens from `first` to `last`, which have moved to
     /// other nodes. Examines about `budget` index slots and returns the token at which to resume.
     ///

@@ -165,6 +165,20 @@ impl<D: Disk> Replicable for FileStorage<D> {
         Ok(next.and_then(|position| self.range.token_at(position)))
     }
 
+    fn scan_corrupt(&self, span: TokenRange, visit: &mut dyn FnMut(Token, Version)) {
+        let start = self.scan_start(span.first).filter(|_| !self.damaged_locations.is_empty());
+        let Some(start) = start else { return };
+        let end = self.range.position(span.last.min(self.range.last()));
+        self.index.scan(start, end, usize::MAX, &mut |key_id, meta| {
+            if let Some(token) = self.range.token_at(key_id.position).filter(|it| *it <= span.last)
+                && !meta.is_hidden
+                && self.damaged_locations.contains_key(&meta.location)
+            {
+                visit(token, meta.version);
+            }
+        });
+    }
+
     /// The records become garbage in their segments, which are compacted and freed as usual. Until
     /// then, a purge record makes recovery skip them.
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {

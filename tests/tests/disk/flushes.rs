@@ -4,8 +4,9 @@ use gridkv_tests::checks::check_replies;
 use gridkv_tests::checks::flushes::{
     assert_flushed, check_flush_in_transaction, fill_databases, flush_and_rewrite,
 };
-use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::data::{corrupt, temp_path, utf8};
 use gridkv_tests::server::ServerProcess;
+use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
 /// The node is killed before it can have reclaimed the keys. The second start also copies all records
@@ -23,6 +24,27 @@ fn flushdb_outlasts_a_crash_and_resharding() {
         assert_flushed(&mut node.connect(), flushed);
     }
     check_replies(&mut node.connect(), "DBSIZE => 4; SELECT 1; DBSIZE => 4");
+}
+
+/// No scan can tell the key of a corrupt record.
+#[test]
+fn flushdb_removes_the_corrupt_keys_of_its_database() {
+    let (_root, path) = temp_path("data");
+    let mut node = ServerProcess::on_disk(&path, "--cores 1");
+    check_replies(&mut node.connect(), "SET a fragile; SELECT 1; SET a fragile");
+    assert!(node.terminate().success());
+    corrupt(&path, b"fragile");
+    for (database, remaining_count) in [(1, 1), (0, 0)] {
+        let mut node = ServerProcess::on_disk(&path, "--cores 1");
+        let mut client = node.connect();
+        client.cmd_ok(&format!("SELECT {database}"));
+        assert!(client.cmd_error("GET a").ends_with("is damaged"));
+        client.cmd_ok("FLUSHDB");
+        wait_for("the key is removed", || node.metric("gridkv_keys") == remaining_count);
+        assert!(node.terminate().success());
+    }
+    let node = ServerProcess::on_disk(&path, "--cores 1");
+    check_replies(&mut node.connect(), "EXISTS a => 0; SELECT 1; EXISTS a => 0");
 }
 
 #[test]

@@ -148,6 +148,21 @@ fn check_names_a_damaged_collection() {
     );
 }
 
+/// The name is stored in the root and in the owner record, so both become corrupt.
+#[test]
+fn corrupt_collection_can_be_created_again() {
+    let (_root, data) = temp_path("data");
+    let node = Node::open(on_disk(SHAPES[0], &data));
+    fill(&mut node.connect(), "RPUSH victim", 0..100, 2_000);
+    node.stop();
+    corrupt(&data, b"victim");
+    let node = Node::open(on_disk(SHAPES[0], &data));
+    let mut client = node.connect();
+    assert_eq!(client.cmd_text("DEL victim"), "1");
+    fill(&mut client, "RPUSH victim", 0..200, 2_000);
+    assert_members(&mut client, "LRANGE victim 0 -1", 0..200, 2_000);
+}
+
 #[test]
 #[ignore = "slow"]
 fn change_of_a_large_hash_writes_little() {

@@ -293,6 +293,7 @@ impl Replicable for Filter {
             ) -> Result<Option<Token>, Stalled>;
             fn scan_log_keys(&mut self, from: LogCursor, end: LogCursor, visit: &mut dyn FnMut(&[u8])) -> Step<LogCursor>;
             fn survey_log(&mut self, filter: &dyn Fn(Token) -> bool) -> (Survey, Vec<Sample>);
+            fn scan_corrupt(&self, span: TokenRange, visit: &mut dyn FnMut(Token, Version));
             fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token>;
             fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
             fn charged_bytes(&self) -> Option<u64>;

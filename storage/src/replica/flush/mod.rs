@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::rc::Rc;
 
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::cutoffs::Cutoffs;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Mutation, ShardRange, Timestamp, Token, Version, WallTime, probe};
@@ -108,6 +109,8 @@ struct Reclamation {
     last: Token,
     /// The flushed keys that the scan has found, and that have no tombstone yet.
     found: VecDeque<(Token, Vec<u8>)>,
+    /// The same for corrupt values. Their keys are unknown, so they are purged instead.
+    corrupt: Vec<Token>,
 }
 
 /// A store without its flushed values.
@@ -198,6 +201,7 @@ impl<S> ReplicaStore<S> {
             database,
             next: Some(first),
             last,
+            corrupt: Vec::new(),
             found: VecDeque::new(),
         });
 
@@ -245,8 +249,11 @@ impl<S> ReplicaStore<S> {
     ) -> Result<Option<Database>, Error> {
         let FilteredStore { filter, reclamations } = &mut self.store;
         let Some(reclamation) = reclamations.last_mut() else { return Ok(None) };
-        if reclamation.found.is_empty() {
+        if reclamation.found.is_empty() && reclamation.corrupt.is_empty() {
             reclamation.scan(filter, &self.consumers.databases)?;
+        }
+        if let Some(&token) = reclamation.corrupt.last() {
+            return self.purge_corrupt(token).map(|()| None);
         }
         let found_count = reclamation.found.len();
         while let Some((token, key)) = reclamation.found.front() {
@@ -268,6 +275,21 @@ impl<S> ReplicaStore<S> {
             reclamation.found.pop_front();
         }
         Ok(reclamation.next.is_none().then_some(reclamation.database))
+    }
+
+    /// Purges the last of the corrupt values that the current reclamation has found.
+    fn purge_corrupt(&mut self, token: Token) -> Result<(), Error> {
+        // A client may have written the key since the scan.
+        let mut is_corrupt = false;
+        let span = TokenRange { first: token, last: token };
+        self.store.scan_corrupt(span, &mut |_, _| is_corrupt = true);
+        if is_corrupt && self.purge_range(token, token, 1).is_some() {
+            return Err(Error::DiskFull);
+        }
+        let reclamation =
+            self.store.reclamations.last_mut().expect("a database is being reclaimed");
+        reclamation.corrupt.pop();
+        Ok(())
     }
 
     /// Ends the reclamation that [`ReplicaStore::reclaim`] has just completed.
@@ -294,8 +316,20 @@ impl Reclamation {
         });
         let next = match step {
             Step::Loading(ticket) => return Err(Error::Busy(ticket)),
-            Step::Done(Some(next)) if self.database == Database::ZERO => databases.skip(next),
             Step::Done(next) => next,
+        };
+        let last = next.map_or(self.last, |it| Token(it.0.saturating_sub(1)).min(self.last));
+        let cutoff = filter.flushes.cutoffs.borrow().of(self.database);
+        filter.store.scan_corrupt(TokenRange { first: from, last }, &mut |token, version| {
+            // Few keys of database 0 are in the slot of a numbered one.
+            let owner = Database::numbered().find(|it| it.slot() == Some(token.slot()));
+            if version < cutoff && owner.unwrap_or(Database::ZERO) == self.database {
+                self.corrupt.push(token);
+            }
+        });
+        let next = match next {
+            Some(next) if self.database == Database::ZERO => databases.skip(next),
+            next => next,
         };
         self.next = next.filter(|it| *it <= self.last);
         Ok(())

@@ -182,7 +182,12 @@ impl View {
             return Ok(deletions);
         }
         for id in serials.into_iter().map(|serial| Id { token: key.token.0, serial }) {
-            if let Some(owner) = self.peek_page(&id.owner_key())?.and_then(Owner::decode)
+            let owner_key = id.owner_key();
+            let stored = self.page_key(&owner_key);
+            // An owner on disk may be corrupt, which must not fail the new value.
+            if self.contains(stored)?
+                && !self.inspect(stored, Shard::is_on_disk)?
+                && let Some(owner) = self.peek_page(&owner_key)?.and_then(Owner::decode)
                 && owner.root_key == key.bytes
                 && owner.page_count / ORPHANS_PER_NEW_PAGE <= page_count
             {

@@ -423,20 +423,26 @@ fn write_collection(
     view.write_pages(&pages, LentWrites { edits: &lent, keys: lent_keys }, root)
 }
 
-/// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.
+/// Chooses an unused ID for the pages of `key`, in O(log n) lookups for n IDs in use.
 ///
 /// Only a writer of `key` can take IDs with its token, so no further lock is needed.
 pub(crate) fn assign_id(view: &mut View, key: Key<'_>, paging: &mut Paging) -> Result<()> {
     let id = |serial| Id { token: key.token.0, serial };
     let (mut low, mut unused) = (0, 0_u32);
-    while view.read_page(&id(unused).owner_key())?.is_some() {
+    // The value is not read, because a corrupt owner would otherwise make the key unusable.
+    let mut is_used = |serial| {
+        let owner_key = id(serial).owner_key();
+        view.contains(view.page_key(&owner_key))
+    };
+    while is_used(unused)? {
         (low, unused) = (unused + 1, unused.checked_mul(2).ok_or(Error::Corrupt)?.max(1));
     }
     while low < unused {
         let middle = low.midpoint(unused);
-        match view.read_page(&id(middle).owner_key())? {
-            Some(_) => low = middle + 1,
-            None => unused = middle,
+        if is_used(middle)? {
+            low = middle + 1;
+        } else {
+            unused = middle;
         }
     }
     paging.id = id(unused);
