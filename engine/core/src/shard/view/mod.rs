@@ -154,7 +154,9 @@ impl View {
         let shard = Shard::new(index, shard_count, storage, options.clone(), budget.clone());
         let range = shard.range;
         let mut view = Self::with_source(Source::Store(Store::new(shard)), options, range, budget);
-        view.rng.seed(view.token_key.token(&index.to_le_bytes()).0);
+        // The time makes the sequence differ after a restart.
+        let started_at = view.budget.clock().wall().as_millis();
+        view.rng.seed(view.token_key.token(&index.to_le_bytes()).0 ^ started_at);
         view
     }
 
