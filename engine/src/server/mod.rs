@@ -108,6 +108,7 @@ pub(crate) struct Server {
     awaits_capacity: bool,
     /// Set if a connection is stalled by unread replies.
     awaits_slow_readers: bool,
+    congestion: Option<connection::slow_clients::Congestion>,
     tick_started_at: Instant,
     buffer_pool: Vec<Vec<u8>>,
     receive_pool: ReceivePool,
@@ -144,6 +145,7 @@ impl Server {
             unread,
             awaits_capacity: false,
             awaits_slow_readers: false,
+            congestion: None,
             tick_started_at: Instant::now(),
             buffer_pool: Vec::new(),
             receive_pool: ReceivePool::default(),

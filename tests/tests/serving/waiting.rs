@@ -179,6 +179,31 @@ fn prompt_readers_are_paused_but_stay_connected() {
     }
 }
 
+/// All requests start before the first has a reply, and their replies take eight times the limit.
+#[test]
+#[ignore = "slow"]
+fn concurrent_large_replies_wait_for_their_readers() {
+    let (keys, value) = (numbered_keys(1_000), "v".repeat(10_000));
+    let expected = encode(&vec![&value; keys.len()]);
+    for shape in &SHAPES[..2] {
+        retry_on_stall(|| {
+            let limits = [("waiting_limit", "64MiB"), ("request_memory", "64MiB")];
+            let node = Node::start_with(*shape, &limits);
+            node.connect().set_each(&keys, &value);
+            let mut readers = [(); 50].map(|()| node.connect());
+            readers.iter_mut().for_each(|reader| reader.send(&variadic("MGET", &keys)));
+            let read = |reader: &mut Client| {
+                let mut pace = Pace::new(Duration::from_millis(500));
+                pace.step(reader.try_reply_bytes()).map(|reply| assert!(reply == expected))
+            };
+            std::thread::scope(|scope| {
+                let threads = readers.each_mut().map(|reader| scope.spawn(|| read(reader)));
+                threads.into_iter().try_for_each(|it| it.join().unwrap())
+            })
+        });
+    }
+}
+
 /// No client is paused here, but unread replies must not keep old values in memory indefinitely.
 #[test]
 fn unread_references_are_released_after_a_timeout() {

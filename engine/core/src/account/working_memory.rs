@@ -12,7 +12,8 @@
 //! This is the banker's algorithm (Dijkstra, EWD 108) for customers with equal maximum claims.
 //!
 //! The batches that a replica has accepted cannot wait. They *occupy* the pool, and so
-//! slow down the requests that would add more.
+//! slow down the requests that would add more. A core whose clients have yet to read many replies
+//! *withholds* the memory for a short time, for the same purpose.
 //!
 //! # Invariants
 //!
@@ -69,9 +70,17 @@ struct Ledger {
     /// The numbers of the requests that need the overdraft. The first holds it.
     queue: VecDeque<u64>,
     last_number: u64,
+    /// The number of [`Withholding`] guards.
+    withholding_count: usize,
 }
 
 impl WorkingMemory {
+    /// Grants no further memory until the result is dropped, which must not depend on any request.
+    pub fn withhold(self: &Arc<Self>) -> Withholding {
+        self.ledger().withholding_count += 1;
+        Withholding(self.clone())
+    }
+
     /// Returns the bytes that requests have taken from the pool.
     pub fn pooled_bytes(&self) -> usize {
         self.ledger().pooled_bytes
@@ -97,6 +106,17 @@ impl WorkingMemory {
         ledger.pooled_bytes -= pooled_bytes;
         ledger.queue.retain(|it| Some(*it) != number);
         self.release_count.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The guard of [`WorkingMemory::withhold`].
+#[derive(Debug)]
+pub struct Withholding(Arc<WorkingMemory>);
+
+impl Drop for Withholding {
+    fn drop(&mut self) {
+        self.0.ledger().withholding_count -= 1;
+        self.0.release(0, None);
     }
 }
 
@@ -276,7 +296,8 @@ impl Grant {
             .unwrap_or(usize::MAX);
         let memory = self.memory.get_or_insert_with(|| budget.working_memory().borrow().clone());
         let mut ledger = memory.ledger();
-        if bytes <= pool_bytes.saturating_sub(ledger.pooled_bytes) {
+        let is_open = ledger.withholding_count == 0;
+        if is_open && bytes <= pool_bytes.saturating_sub(ledger.pooled_bytes) {
             ledger.pooled_bytes += bytes;
             self.pooled_bytes += bytes;
             self.charges.granted += bytes;
@@ -291,6 +312,7 @@ impl Grant {
         }
         if let Standing::Queued(number) = self.standing
             && ledger.queue.front() == Some(&number)
+            && is_open
         {
             drop(ledger);
             memory.release(std::mem::take(&mut self.pooled_bytes), None);
@@ -356,6 +378,16 @@ mod tests {
         assert!(first.cover(20, Wait, budget) && !second.cover(20, Wait, budget));
         batches.occupy(95, budget);
         assert!(second.cover(20, Wait, budget) && !second.cover(21, Wait, budget));
+    }
+
+    #[test]
+    fn withheld_memory_leaves_only_the_allowance() {
+        let budget = &budget();
+        let (mut grant, guard) = (Grant::default(), budget.working_memory().borrow().withhold());
+        assert!(grant.cover(10, Wait, budget) && !grant.cover(11, Wait, budget));
+        let release_count = budget.release_count();
+        drop(guard);
+        assert!(budget.release_count() > release_count && grant.cover(11, Wait, budget));
     }
 
     #[test]

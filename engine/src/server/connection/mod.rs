@@ -8,5 +8,5 @@ mod output;
 pub(crate) mod pre_auth;
 mod receive;
 pub(crate) mod return_path;
-mod slow_clients;
+pub(crate) mod slow_clients;
 pub(crate) mod tls;

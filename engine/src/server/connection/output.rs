@@ -38,6 +38,7 @@ const VECTORED_BYTES_MAX: usize = 1 << 20;
 impl Server {
     /// Sends all ready output and closes finished connections. Called once per iteration, last.
     pub(crate) fn flush(&mut self, state: &mut ServerState) {
+        self.pace_large_replies(state);
         self.enforce_unread_limit(state);
         self.enforce_input_limit(state);
         state.shared.loads[state.id].set_pre_auth_count(self.unauthenticated.len());

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use gridkv_core::account::working_memory::Withholding;
 use gridkv_core::session::Host as _;
 
 use super::tls;
@@ -17,7 +18,49 @@ const BLOCKING_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which an inactive client's spare buffers are freed.
 const SHRINK_AFTER: Duration = Duration::from_millis(100);
 
+/// A client counts as reading for this long after its last progress.
+const READING_TIME: Duration = Duration::from_millis(500);
+
+/// Large requests wait at most this long for the clients to read earlier replies.
+const WITHHOLDING_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A period in which a core has too many copied replies.
+pub(crate) struct Congestion {
+    started_at: Instant,
+    withholding: Option<Withholding>,
+}
+
 impl Server {
+    /// Makes large requests that have already started wait while the clients are reading a backlog of replies.
+    /// Otherwise many of them could complete faster than even prompt clients read.
+    pub(super) fn pace_large_replies(&mut self, state: &ServerState) {
+        let limit = state.settings.waiting_limit;
+        let threshold = limit.saturating_add(limit / 4);
+        let (mut total, mut largest, mut reading) = (0, 0, 0);
+        if self.unread.bytes() > threshold {
+            for session in self.sessions.iter().flatten() {
+                let bytes = session.copied_bytes();
+                total += bytes;
+                largest = largest.max(bytes);
+                if state.now.saturating_duration_since(inactive_since(session)) < READING_TIME {
+                    reading += bytes;
+                }
+            }
+        }
+        if total <= threshold || total - largest <= limit / 4 {
+            self.congestion = None;
+            return;
+        }
+        let congestion = self.congestion.get_or_insert_with(|| Congestion {
+            started_at: state.now,
+            withholding: Some(state.core.budget().working_memory().borrow().withhold()),
+        });
+        let age = state.now.saturating_duration_since(congestion.started_at);
+        if reading < total / 2 || age > WITHHOLDING_TIME_MAX {
+            congestion.withholding = None;
+        }
+    }
+
     /// Disconnects clients at once if copied replies take twice `waiting_limit`. The margin is for
     /// pushes and for requests that had already started, which a pause cannot stop.
     ///
