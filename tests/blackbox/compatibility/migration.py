@@ -434,6 +434,19 @@ def promoted_replica_prevents_the_switch(cluster, binary):
 
 
 @check(VALKEY)
+def promotion_during_the_copy_prevents_the_switch(cluster, binary):
+    old, [node] = start_source(cluster, binary), cluster.start()
+    new = start_replica(cluster, binary, old)
+    old.client.retry([("INCR", "n"), ("WAIT", 1, 0), ("CONFIG", "SET", "repl-diskless-sync-delay", 3600)])
+    tool = Import(cluster, "import", f"redis://{old.endpoint}", "--node", node.endpoint, "--follow", *PAUSE)
+    until(lambda: "state=wait_bgsave" in old.client("INFO", "replication"), "the import to ask for a dump")
+    new.client.retry([("REPLICAOF", "NO", "ONE"), ("INCR", "n")])
+    until(lambda: f"port={new.port}," not in old.client("INFO", "replication"), "the replica to leave")
+    old.client.must("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    tool.wait_for("caught up").fail_to_finish("has become another primary")
+
+
+@check(VALKEY)
 def flushed_target_prevents_the_switch(cluster, binary):
     source = start_source(cluster, binary)
     source.client.write("k", 9)
@@ -558,6 +571,22 @@ def source_without_psync_is_scanned(cluster, binary):
     expect_equal(cluster, source, node)
 
 
+@check(VALKEY)
+def scan_starts_over_after_a_restart_of_the_source(cluster, binary):
+    """The order of the keys depends on a seed that each process draws."""
+    source, [node] = start_source(cluster, binary, "--rename-command", "PSYNC", ""), cluster.start()
+    source.client.write("k", 50_000)
+    source.client.must("SAVE")
+    tool = Import(cluster, "import", f"redis://{source.endpoint}", "--node", node.endpoint)
+    until(lambda: node.client("DBSIZE") > 0, "the first keys")
+    node.client.must("CLIENT", "PAUSE", 3_600_000, "WRITE")
+    source.kill()
+    source.start().ready()
+    node.client.must("CLIENT", "UNPAUSE")
+    tool.process.expect_success()
+    expect_equal(cluster, source, node)
+
+
 @check(REDIS, VALKEY)
 def late_commands_find_expired_keys(cluster, binary):
     """The target has removed keys and fields whose expiry the source has extended in time."""
@@ -664,6 +693,35 @@ def restart_of_an_unsynced_target_leads_to_a_new_copy(cluster, binary):
     node.start().ready()
     tool.wait_for("copying all keys again").wait_for("caught up").finish()
     expect_equal(cluster, source, node)
+
+
+@check(VALKEY)
+def restored_target_leads_to_a_new_copy(cluster, binary):
+    source, [node] = start_source(cluster, binary), cluster.start()
+    source.client.must("INCR", "n")
+    node, tool = follow(cluster, source)
+    snapshot, restored = node.client.must("GRIDKV", "SNAPSHOT", "old"), cluster.directory / "restored"
+    source.client.must("INCR", "n")
+    until(lambda: node.client("GET", "n") == "2", "the write")
+    node.kill()
+    expect_cli(cluster, 0, "restored 1 keys", "restore", "--from", snapshot, "--data", restored)
+    node.start(data=restored).ready()
+    tool.wait_for("copying all keys again").wait_for("caught up").finish()
+    expect_equal(cluster, source, node)
+
+
+@check(VALKEY)
+def replacement_of_a_frozen_primary_is_followed(cluster, binary):
+    """The link of the import ends, but the old primary still accepts connections."""
+    old = start_source(cluster, binary, "--repl-ping-replica-period", 3600)
+    new = start_replica(cluster, binary, old)
+    old.client.retry([("INCR", "n"), ("WAIT", 1, 0)])
+    node, tool = follow(cluster, old)
+    tool.process.kill()
+    old.pause()
+    new.client.retry([("REPLICAOF", "NO", "ONE"), ("INCR", "n")])
+    tool.restart()
+    until(lambda: node.client("GET", "n") == "2", "the write of the new primary")
 
 
 @check(REDIS)

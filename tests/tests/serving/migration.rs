@@ -134,8 +134,11 @@ fn verify_names_each_difference() {
     }
     assert_eq!(verify(&source, &target).assert_success(), "no difference in 11 keys\n");
     cases.iter().for_each(|(key, _, change, _)| run(&target, key, change));
+    let library = "#!lua name=extra\nredis.register_function('f', function() end)";
+    target.connect().call(&["FUNCTION", "LOAD", library]);
     let output = verify(&source, &target);
-    output.assert_failure("11 differences");
+    output.assert_failure("12 differences");
+    assert_contains(&output.stdout, &["function library \"extra\": only on the target"]);
     for (key, .., reason) in cases {
         let line =
             output.stdout.lines().find(|it| it.starts_with(&format!("different: key \"{key}")));

@@ -167,6 +167,7 @@ impl CoreThreads {
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
         let reader_count = if config.has_shared_reads { shard_count.into() } else { 0 };
+        let kept_data = data.as_ref().filter(|_| !config.accepts_loss);
         let node = Arc::new(Node {
             process: ForkGeneration::current(),
             extensions: resources.state,
@@ -183,6 +184,7 @@ impl CoreThreads {
             recovered_bytes: AtomicU64::new(0),
             start_time,
             run_id: run_id(),
+            data_id: kept_data.map_or_else(run_id, |it| it.directory().id().to_owned()),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
             memory_budget: Arc::default(),

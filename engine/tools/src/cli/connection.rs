@@ -198,10 +198,22 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(address: &Address) -> Result<Self, Failure> {
+        Self::open_with(address, PATIENCE)
+    }
+
+    /// Like [`Connection::open`], but fails unless the server answers a request within `patience`.
+    pub(crate) fn open_responsive(address: &Address, patience: Duration) -> Result<Self, Failure> {
+        let mut connection = Self::open_with(address, patience)?;
+        connection.call(&[b"PING"])?;
+        connection.input.get_mut().patience = PATIENCE;
+        Ok(connection)
+    }
+
+    fn open_with(address: &Address, patience: Duration) -> Result<Self, Failure> {
         let Address { endpoint, user, password, tls } = address;
         let stream =
             open_stream(endpoint, tls.as_ref(), Some(POLL_INTERVAL)).map_err(Failure::Broken)?;
-        let input = BufReader::with_capacity(BUFFER_BYTES, Socket { stream, patience: PATIENCE });
+        let input = BufReader::with_capacity(BUFFER_BYTES, Socket { stream, patience });
         let mut connection =
             Self { endpoint: endpoint.clone(), input, reply_bytes_max: REPLY_BYTES_MAX };
         if let Some(password) = password {

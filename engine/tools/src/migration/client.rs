@@ -41,11 +41,15 @@ pub struct Client {
     /// How long a write can stay in flight.
     settle_time: Duration,
     failing_since: Option<Instant>,
+    /// The number of connections that have broken. Each time, the next may reach another process.
+    pub(super) break_count: u64,
     /// If the server has no keys in any of these databases after a broken connection, it has lost them.
     pub(super) filled_databases: Vec<u64>,
-    /// Identifies the processes of a writer's server or cluster, if a restart loses acknowledged writes. It is
-    /// empty if the server does not tell.
-    pub(super) volatile_run: Option<String>,
+    /// True if a writer's server syncs each write.
+    is_durable: bool,
+    /// Identifies what holds a writer's writes: the data of a durable server or cluster, and otherwise its
+    /// processes. It is empty if the server does not tell.
+    pub(super) data_stamp: String,
 }
 
 impl Client {
@@ -57,8 +61,10 @@ impl Client {
             name: None,
             settle_time: RETRY_INTERVAL,
             failing_since: None,
+            break_count: 0,
             filled_databases: Vec::new(),
-            volatile_run: None,
+            is_durable: false,
+            data_stamp: String::new(),
         };
         let mut result = client.open().and_then(|mut it| it.require(&[b"PING"]).map(drop));
         for _ in 1..addresses.len() {
@@ -76,7 +82,7 @@ impl Client {
         let timeout =
             client.setting("request-timeout")?.and_then(|it| humantime::parse_duration(&it).ok());
         client.settle_time = timeout.unwrap_or(REQUEST_TIMEOUT).saturating_mul(2);
-        let is_durable = client.setting("appendfsync")?.is_some_and(|it| it == "always")
+        client.is_durable = client.setting("appendfsync")?.is_some_and(|it| it == "always")
             && client.setting("appendonly")?.is_some_and(|it| it == "yes");
         if info_field(&client.info("cluster")?, "cluster_enabled") == Some("1") {
             // A command that has been forwarded may run for that long.
@@ -85,14 +91,30 @@ impl Client {
                 .and_then(|it| humantime::parse_duration(&it).ok());
             client.settle_time = client.settle_time.saturating_add(patience.unwrap_or_default());
         }
-        if !is_durable {
-            client.volatile_run = Some(client.current_run()?);
-        }
+        let info = client.info("cluster")? + &client.info("server")?;
+        client.data_stamp = client.stamp_in(&info).to_owned();
         Ok(client)
     }
 
-    fn current_run(&mut self) -> Result<String> {
-        Ok(run_in(&(self.info("cluster")? + &self.info("server")?)).to_owned())
+    /// Returns true if a restart of the server could lose writes without a trace.
+    pub(super) const fn may_hide_loss(&self) -> bool {
+        !self.is_durable && self.data_stamp.is_empty()
+    }
+
+    fn stamp_in<'a>(&self, info: &'a str) -> &'a str {
+        let names: &[_] = if self.is_durable {
+            &["gridkv_data_id"]
+        } else {
+            &["gridkv_members_run_id", "run_id"]
+        };
+        names.iter().find_map(|name| info_field(info, name)).unwrap_or_default()
+    }
+
+    /// Returns true unless `info` shows that the server may have lost writes. A member that is still joining
+    /// reports no data ID, and neither does release 0.4.0.
+    fn has_same_data(&self, info: &str) -> bool {
+        let stamp = self.stamp_in(info);
+        stamp == self.data_stamp || (self.is_durable && stamp.is_empty())
     }
 
     /// Returns the ID of the server's process, and the number of keys that it has evicted.
@@ -107,20 +129,22 @@ impl Client {
     /// can be resumed only while it is the same.
     pub(super) fn loss_stamp(&mut self) -> Result<String> {
         let (_, evicted_count) = self.evictions()?;
-        Ok(format!("{} {evicted_count}", self.volatile_run.as_deref().unwrap_or_default()))
+        Ok(format!("{} {evicted_count}", self.data_stamp))
     }
 
     /// Fails if the server, or any member of its cluster, may have lost writes in a restart.
     pub(super) fn check_run(&mut self) -> Result {
-        match self.volatile_run.clone() {
-            Some(expected) if expected != self.current_run()? => Err(restarted()),
-            _ => Ok(()),
+        if self.data_stamp.is_empty() {
+            return Ok(());
         }
+        let info = self.info("cluster")? + &self.info("server")?;
+        if self.has_same_data(&info) { Ok(()) } else { Err(restarted()) }
     }
 
     /// Like [`Client::connect_writer`], but waits for a server that is restarting.
     pub(super) fn reconnect_writer(&mut self) -> Result {
-        (self.volatile_run, self.connections) = (None, BTreeMap::new());
+        self.data_stamp.clear();
+        self.connections.clear();
         self.info("server")?;
         *self = Self::connect_writer(&self.addresses, self.name.as_deref().unwrap_or_default())?;
         Ok(())
@@ -287,6 +311,7 @@ impl Client {
     /// Changes to the next address.
     pub(super) fn on_break(&mut self) {
         self.connections.clear();
+        self.break_count += 1;
         self.addresses.rotate_left(1);
     }
 
@@ -314,10 +339,8 @@ impl Client {
     }
 
     fn is_same_run(&self, connection: &mut Connection) -> Result<bool, Failure> {
-        let Some(expected) = self.volatile_run.as_ref().filter(|it| !it.is_empty()) else {
-            return Ok(true);
-        };
-        Ok(run_in(&(connection.info("cluster")? + &connection.info("server")?)) == expected)
+        Ok(self.data_stamp.is_empty()
+            || self.has_same_data(&(connection.info("cluster")? + &connection.info("server")?)))
     }
 
     /// Returns the connection of a database, or the error with which `SELECT` was refused.
@@ -370,12 +393,6 @@ fn transient_result(reply: &Value) -> Option<&[u8]> {
 
 fn restarted() -> Stop {
     Stop::CopyAgain("the target has restarted, and may have lost writes".into())
-}
-
-fn run_in(info: &str) -> &str {
-    info_field(info, "gridkv_members_run_id")
-        .or_else(|| info_field(info, "run_id"))
-        .unwrap_or_default()
 }
 
 fn may_have_keys(connection: &mut Connection, databases: &[u64]) -> Result<bool, Failure> {

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use gridkv_core::resp::Value;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::Result;
 use super::client::Client;
+use super::{Result, log};
 use crate::cli::connection::info_field;
 
 /// The number of keys whose values are requested together.
@@ -27,23 +27,71 @@ impl KeyHash {
     }
 }
 
-/// The position of a scan, which is `None` at its end.
-pub(super) struct Cursor(Option<Vec<u8>>);
+/// The server process that has issued a cursor. For another process, the same cursor stands for other keys.
+struct Issuer {
+    /// Empty if the server does not tell.
+    run_id: String,
+    /// [`Client::break_count`] before the ID was read.
+    break_count: u64,
+}
+
+impl Issuer {
+    fn identify(client: &mut Client) -> Result<Self> {
+        let (break_count, info) = (client.break_count, client.info("server")?);
+        Ok(Self { run_id: info_field(&info, "run_id").unwrap_or_default().to_owned(), break_count })
+    }
+
+    /// Returns true if `later` is known to be the same process.
+    fn is_same(&self, later: &Self) -> bool {
+        self.run_id == later.run_id
+            && (!self.run_id.is_empty() || self.break_count == later.break_count)
+    }
+}
+
+/// The state of a scan.
+pub(super) struct Cursor {
+    /// `None` at the end.
+    position: Option<Vec<u8>>,
+    issuer: Option<Issuer>,
+}
 
 impl Default for Cursor {
     fn default() -> Self {
-        Self(Some(b"0".to_vec()))
+        Self { position: Some(b"0".to_vec()), issuer: None }
     }
 }
 
 impl Cursor {
-    /// Returns the next keys of a database, or `None` at the end.
+    /// Returns the next keys of a database, or `None` at the end. Starts over, and so repeats keys, if the server
+    /// may have restarted or failed over.
     pub(super) fn scan(
         &mut self,
         client: &mut Client,
         database: u64,
     ) -> Result<Option<Vec<Vec<u8>>>> {
-        let Some(from) = self.0.take() else { return Ok(None) };
+        if self.position.is_none() {
+            return Ok(None);
+        }
+        let issuer = self.issuer.take().map_or_else(|| Issuer::identify(client), Ok)?;
+        let keys = self.next_page(client, database);
+        // A proxy can change its server without breaking a connection, so the end is always checked.
+        if self.position.is_some() && client.break_count == issuer.break_count {
+            self.issuer = Some(issuer);
+            return keys;
+        }
+        let current = Issuer::identify(client)?;
+        if !issuer.is_same(&current) {
+            let endpoint = &client.address().endpoint;
+            log(&format!("scanning again, because {endpoint} may have restarted or failed over"));
+            *self = Self::default();
+            return Ok(Some(Vec::new()));
+        }
+        self.issuer = Some(current);
+        keys
+    }
+
+    fn next_page(&mut self, client: &mut Client, database: u64) -> Result<Option<Vec<Vec<u8>>>> {
+        let Some(from) = self.position.take() else { return Ok(None) };
         let mut scan = || client.call(database, &[b"SCAN", &from, b"COUNT", b"1000"]);
         let mut reply = scan()?;
         // A node reports each corrupt record once, and then omits it.
@@ -70,7 +118,7 @@ impl Cursor {
         &mut self,
         client: &mut Client,
     ) -> Result<Option<BTreeMap<u64, Vec<Vec<u8>>>>> {
-        let Some(from) = self.0.take() else { return Ok(None) };
+        let Some(from) = self.position.take() else { return Ok(None) };
         let Ok(page) = client.call(0, &[b"GRIDKV", b"LOGSCAN", &from])? else { return Ok(None) };
         let (mut items, mut keys) = (self.advance(page)?.into_iter(), BTreeMap::<_, Vec<_>>::new());
         while let (Some(Value::Integer(database)), Some(name)) = (items.next(), items.next()) {
@@ -86,7 +134,7 @@ impl Cursor {
         let Some([Value::Bulk(next), Value::Array(items)]) = page else {
             return Err("the reply to a scan is malformed".to_owned().into());
         };
-        self.0 = Some(next).filter(|it| it != b"0");
+        self.position = Some(next).filter(|it| it != b"0");
         Ok(items)
     }
 }

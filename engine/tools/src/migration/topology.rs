@@ -1,8 +1,12 @@
 //! Finds the primaries of a Redis Cluster, and notices when their slots change.
 
+use std::time::Duration;
+
 use gridkv_core::resp::Value;
 
-use crate::cli::connection::{Address, Connection, Failure, host_of, info_field, text_of};
+use crate::cli::connection::{
+    Address, Connection, Failure, PATIENCE, host_of, info_field, text_of,
+};
 
 /// Inclusive ranges of slots, ascending and not adjacent. Empty for a server that is not in a cluster.
 pub(super) type Slots = Vec<(u16, u16)>;
@@ -10,6 +14,9 @@ pub(super) type Slots = Vec<(u16, u16)>;
 /// The error after slots have moved.
 pub(super) const RESHARDED: &str = "the source is moving slots between its primaries; run the \
                                     same command again when it has finished";
+
+/// How long a server may take to answer if there are others. A frozen one still accepts connections.
+const SEED_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A server with a share of the keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +53,8 @@ pub(super) fn owner(connection: &mut Connection, slots: &Slots) -> Result<String
 /// Connects to the current primary of `slots`, asking each of `seeds` in turn.
 pub(super) fn connect(seeds: &[Address], slots: &Slots) -> Result<Connection, Failure> {
     let through = |seed: &Address| {
-        let mut connection = Connection::open(seed)?;
+        let patience = if seeds.len() > 1 { SEED_PATIENCE } else { PATIENCE };
+        let mut connection = Connection::open_responsive(seed, patience)?;
         let endpoint = owner(&mut connection, slots)?;
         if endpoint != seed.endpoint {
             connection = Connection::open(&seed.at(&endpoint))?;

@@ -4,7 +4,7 @@
 //! Then both are scanned. A key that differs is a *suspect*, because the target may only lag. It is read
 //! again until it matches, or until it has stayed the same on both sides for `STABLE_TIME`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command};
@@ -249,8 +249,16 @@ impl Verifier {
             read_libraries(&mut self.source.shards[0].1)?,
             read_libraries(&mut self.target.shards[0].1)?,
         );
-        for (name, _) in expected.iter().filter(|(name, code)| actual.get(name) != Some(code)) {
-            print_line(&format!("different: function library {name:?}"));
+        // A target that receives only some databases may have the libraries of other sources.
+        let extra = actual.iter().filter(|_| self.mapping.selects_all());
+        for name in expected.iter().chain(extra).map(|(name, _)| name).collect::<BTreeSet<_>>() {
+            let reason = match (expected.get(name), actual.get(name)) {
+                (Some(one), Some(other)) if one == other => continue,
+                (Some(_), Some(_)) => "the code differs",
+                (Some(_), None) => "missing on the target",
+                (None, _) => "only on the target",
+            };
+            print_line(&format!("different: function library {name:?}: {reason}"));
             self.failed_count += 1;
         }
         Ok(())

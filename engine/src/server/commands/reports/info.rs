@@ -44,8 +44,12 @@ pub(crate) async fn info(call: TaskCall) -> Result {
         true => request_stats(&call.handle).await?,
         false => RequestStats::default(),
     };
-    let is_loading = call.handle.is_replicated()
-        && !call.handle.caller().cluster_state().await.is_ok_and(|state| state.local.is_some());
+    let cluster_id = match call.handle.is_replicated() {
+        true => call.handle.caller().cluster_state().await.ok(),
+        false => None,
+    };
+    let cluster_id = cluster_id.filter(|it| it.local.is_some()).map(|it| it.topology.cluster);
+    let is_loading = call.handle.is_replicated() && cluster_id.is_none();
     let shards =
         if is_requested("keyspace") { census::recent(&call.handle).await? } else { Vec::new() };
     let members = match call.handle.is_replicated() && is_requested("cluster") {
@@ -54,7 +58,8 @@ pub(crate) async fn info(call: TaskCall) -> Result {
             .zip(Some(may_omit_keys(&call.handle, &totals).await)),
         false => None,
     };
-    let data = InfoData { totals, shards, settings, request_stats, is_loading, members };
+    let data =
+        InfoData { totals, shards, settings, request_stats, is_loading, cluster_id, members };
     let mut report = String::new();
     for (title, write) in SECTIONS {
         if is_requested(&title.to_ascii_lowercase()) {
@@ -79,6 +84,7 @@ struct InfoData {
     request_stats: RequestStats,
     /// True while the node has not joined its cluster yet.
     is_loading: bool,
+    cluster_id: Option<u64>,
     /// In a cluster, the results of [`members_run_id`] and [`may_omit_keys`].
     members: Option<(u64, bool)>,
 }
@@ -339,6 +345,11 @@ fn info_cpu(report: &mut String, _: &TaskCall, _: &InfoData) {
 fn info_cluster(report: &mut String, call: &TaskCall, data: &InfoData) {
     let is_enabled = call.handle.is_replicated() || call.client.core_port.is_some();
     field(report, "cluster_enabled", u8::from(is_enabled));
+    if let Some(id) = data.cluster_id {
+        field(report, "gridkv_data_id", id);
+    } else if !data.is_loading {
+        field(report, "gridkv_data_id", &call.handle.node().data_id);
+    }
     if let Some((id, may_omit_keys)) = data.members {
         field(report, "gridkv_members_run_id", id);
         field(report, "gridkv_scans_may_omit_keys", u8::from(may_omit_keys));

@@ -63,9 +63,14 @@ impl Mapping {
         self.0.iter().copied().chain(all.filter_map(|it| Some((it, Database::new(it)?))))
     }
 
+    /// Returns true if the user has excluded no database.
+    pub const fn selects_all(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns true if the user has not excluded this database. It may still lack a target.
     pub fn selects(&self, database: u64) -> bool {
-        self.0.is_empty() || self.target(database).is_some()
+        self.selects_all() || self.target(database).is_some()
     }
 
     /// Returns the database of the target for one of the source.

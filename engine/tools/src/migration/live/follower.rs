@@ -56,11 +56,11 @@ struct Follower<'a> {
     refused: BTreeSet<Vec<u8>>,
 }
 
-pub(super) fn run(shard: &Shard, dump: &Source, name: &str, target_run: Option<String>) -> Result {
+pub(super) fn run(shard: &Shard, dump: &Source, name: &str, data_stamp: &str) -> Result {
     let disk_error = |error: io::Error| file_error(&shard.directory, error);
     let journal = Journal::open(&shard.directory, dump.stream_database).map_err(disk_error)?;
     let mut loader = Loader::connect(&shard.options.nodes, name, &shard.options.mapping)?;
-    if loader.client.volatile_run != target_run {
+    if loader.client.data_stamp != data_stamp {
         return Err(Stop::CopyAgain("the target has restarted".to_owned()));
     }
     if journal.position.loaded_count > 0 {
@@ -154,9 +154,15 @@ impl Follower<'_> {
     }
 
     fn follow(&mut self) -> Result {
-        let (mut poll_at, mut check_at) = (Instant::now(), Instant::now());
+        let (mut poll_at, mut check_at, mut polled_id) = (Instant::now(), Instant::now(), None);
         while !self.shard.is_stopped() {
             let started_at = Instant::now();
+            let id = self.shard.status().replication_id.clone();
+            if id != polled_id {
+                // The new primary may never reach the offsets of the old one.
+                self.polls.clear();
+                polled_id = id;
+            }
             if started_at >= check_at {
                 self.check_target()?;
                 check_at = Instant::now() + CHECK_INTERVAL;

@@ -17,7 +17,7 @@
 //!
 //! 1. No client can write: the writes are paused, or none is connected. No other server is a [`primary`].
 //! 2. The offset is read from the primary itself, and the stream is applied up to there. No key is stale.
-//! 3. The target has not restarted without syncing, has evicted nothing, and has a sample of the keys.
+//! 3. The target has not restarted without syncing or with other data, has evicted nothing, and has a sample of the keys.
 //! 4. A later offset shows no further write.
 
 mod follower;
@@ -38,7 +38,7 @@ use gridkv_core::resp::Value;
 
 use self::primary::Servers;
 use self::state::{Directory, dump_path};
-use super::client::Client;
+use super::client::{Client, RETRY_INTERVAL};
 use super::import::import;
 use super::loader::{EVICTED, Loader, Report};
 use super::topology::{self, Primary, Slots};
@@ -187,6 +187,23 @@ impl Attempt {
             Ok(stop) => Err(stop),
             Err(_) => Ok(self.shards.iter().map(|it| it.status().clone()).collect()),
         }
+    }
+
+    /// Records the replicas of a source outside a Redis Cluster, from now until its stream is applied. One of them
+    /// may be promoted during the copy.
+    fn watch_replicas(&mut self) -> Result {
+        if !self.shards[0].slots.is_empty() {
+            return Ok(());
+        }
+        let mut connection = primary::record_servers(&self.shards[0], None)?;
+        self.spawn(0, move |shard| {
+            while !shard.is_stopped() && shard.status().passed_at.is_none() {
+                std::thread::sleep(RETRY_INTERVAL);
+                connection = primary::record_servers(shard, connection)?;
+            }
+            Ok(())
+        });
+        Ok(())
     }
 
     /// Starts the links, and waits until all dumps are complete and valid.
@@ -424,6 +441,7 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
             if saved.is_none() {
                 directory.reset(primaries.len())?;
             }
+            attempt.watch_replicas()?;
             let sources = attempt.receive_dumps(true)?;
             let key_count = sources.iter().map(|it| it.key_count).sum();
             if saved.is_none() {
@@ -439,8 +457,8 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
                 directory.claim(&identity, &endpoints, &primaries, &mut target)?;
             }
             for (index, source) in sources.into_iter().enumerate() {
-                let (name, run) = (directory.connection_name(), target.volatile_run.clone());
-                attempt.spawn(index, move |shard| follower::run(shard, &source, &name, run));
+                let (name, stamp) = (directory.connection_name(), target.data_stamp.clone());
+                attempt.spawn(index, move |shard| follower::run(shard, &source, &name, &stamp));
             }
             attempt.supervise(&directory, key_count)
         };
@@ -482,7 +500,7 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
 /// Connects to a target that must be empty, unless this import resumes.
 fn prepare_target(options: &Options, directory: &Directory, resumes: bool) -> Result<Client> {
     let mut target = Client::connect_writer(&options.nodes, &directory.connection_name())?;
-    if target.volatile_run.as_deref() == Some("") {
+    if target.may_hide_loss() {
         let remedy = "allow INFO and CONFIG GET there";
         return Err(format!("cannot tell whether the target loses writes; {remedy}").into());
     }

@@ -130,6 +130,30 @@ impl Servers {
     }
 }
 
+/// Records the replicas of the source, which the [observer](super::observer) does only once the dump is loaded.
+/// Returns the connection for another call.
+pub(super) fn record_servers(
+    shard: &Shard,
+    connection: Option<Connection>,
+) -> Result<Option<Connection>, Failure> {
+    let record = || {
+        let mut connection = connection.map_or_else(|| connect(shard), Ok)?;
+        let info = connection.info("replication")?;
+        match info_field(&info, "master_replid") {
+            Some(id) if info_field(&info, "role") == Some("master") => {
+                shard.servers().observe(&connection.endpoint, id, &info)?;
+                Ok(Some(connection))
+            }
+            _ => Ok(None),
+        }
+    };
+    match record() {
+        // The link decides when to give up.
+        Err(Failure::Broken(_)) => Ok(None),
+        result => result,
+    }
+}
+
 fn doubt(reason: &str) -> Failure {
     Failure::Fatal(format!("not safe to switch: {reason}"))
 }
@@ -153,13 +177,15 @@ pub(super) fn pause_replicas(shard: &Shard, time: Duration) -> Result<(), Failur
 /// Fails if a client is connected that may still write.
 pub(super) fn check_no_clients(connection: &mut Connection) -> Result<(), Failure> {
     let remedy = "run the same command again with --pause, or when they have disconnected";
-    let list = match connection.call(&[b"CLIENT", b"LIST", b"TYPE", b"normal"])? {
-        Value::Error(_) => {
-            return Err(doubt(&format!("the source does not list its clients; {remedy}")));
-        }
-        reply => text_of(&reply),
+    let mut list = |kind: &[u8]| match connection.call(&[b"CLIENT", b"LIST", b"TYPE", kind])? {
+        Value::Error(_) => Err(doubt(&format!("the source does not list its clients; {remedy}"))),
+        reply => Ok(text_of(&reply)),
     };
-    let clients = describe_clients(&list);
+    let mut clients = describe_clients(&list(b"normal")?);
+    // With RESP3, a subscriber can send any command.
+    let subscribers = list(b"pubsub")?;
+    clients
+        .extend(subscribers.lines().filter(|it| it.contains(" resp=3")).flat_map(describe_clients));
     if clients.is_empty() {
         return Ok(());
     }
