@@ -20,7 +20,7 @@ use gridkv_core::pubsub::announcer::with_counts;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
 use gridkv_core::pubsub::streams::{IncomingStreams, OutgoingStream};
-use gridkv_core::replication::PeerShard;
+use gridkv_core::replication::{PeerShard, Replication};
 use gridkv_core::reply_to::LinkId;
 
 use super::PeerState;
@@ -82,6 +82,13 @@ impl Route {
         Some(routes.find(|it| it.connection.is_some()).map_or(direct, |it| Self { relayed, ..it }))
     }
 
+    /// Returns the link on which this member passes on a message, if it is open and has room.
+    fn onward(links: &mut Links, core: &Core, ends: Ends) -> Option<Self> {
+        let direct = Self::direct(links, member_state(core)?, NodeId(ends.to), Token(ends.token))?;
+        let is_usable = direct.connection.is_some() && !direct.is_congested();
+        is_usable.then_some(Self { relayed: Some(ends), ..direct })
+    }
+
     const fn is_congested(&self) -> bool {
         self.queued_bytes > LINK_BYTES_MAX
     }
@@ -105,6 +112,8 @@ fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bo
 #[derive(Default)]
 pub(super) struct Streams {
     outgoing: BTreeMap<NodeId, OutgoingStream>,
+    /// The streams that this core passes on for other members, by series.
+    relayed: BTreeMap<u64, (Ends, OutgoingStream)>,
     incoming: IncomingStreams,
 }
 
@@ -119,7 +128,10 @@ impl Streams {
         (to, mut entries): (NodeId, Vec<u8>),
     ) -> bool {
         let Some(route) = Route::find(links, core, to) else { return false };
-        let is_complete = router.admit_to_link(to, route.is_congested(), &mut entries);
+        let is_too_slow = |it: &Replication| it.is_too_slow_for_messages(now.at, route.peer.node);
+        let is_congested =
+            route.is_congested() || core.replication.as_deref().is_some_and(is_too_slow);
+        let is_complete = router.admit_to_link(to, is_congested, &mut entries);
         if entries.is_empty() || route.queued_bytes > QUEUED_BYTES_MAX {
             return false;
         }
@@ -148,7 +160,21 @@ impl Streams {
             });
             stream.flush(now.at, route.and_then(|it| it.connection), send)
         };
-        self.outgoing.iter_mut().filter(|(_, it)| !it.is_idle()).map(flush).sum()
+        let count: u64 = self.outgoing.iter_mut().filter(|(_, it)| !it.is_idle()).map(flush).sum();
+        count + self.flush_relayed(now, links, core)
+    }
+
+    fn flush_relayed(&mut self, now: Now, links: &mut Links, core: &Core) -> u64 {
+        let mut unsent_count = 0;
+        self.relayed.retain(|_, (ends, stream)| {
+            let route = Route::onward(links, core, *ends);
+            let send =
+                |message: &PeerMessage| route.into_iter().for_each(|it| it.send(links, message));
+            stream.queued_bytes = route.map_or(0, |it| it.queued_bytes);
+            unsent_count += stream.flush(now.at, route.and_then(|it| it.connection), send);
+            !stream.is_idle()
+        });
+        unsent_count
     }
 }
 
@@ -202,14 +228,23 @@ impl PeerHost {
 
     /// Handles a relayed message, or passes it on to its receiver.
     fn on_relayed(&mut self, now: Now, ends: Ends, body: &[u8]) {
-        let (state, Some(PeerState { links, .. }), _) = self.peer_parts() else { return };
+        let (state, Some(PeerState { links, streams, .. }), _) = self.peer_parts() else { return };
         let Some(cluster) = member_state(&state.core) else { return };
         let (from, to) = (NodeId(ends.from), NodeId(ends.to));
         if cluster.local != Some(to) {
-            let route = Route::direct(links, cluster, to, Token(ends.token));
-            match route.filter(|it| it.connection.is_some() && !it.is_congested()) {
-                Some(route) => route.send(links, &PeerMessage::Relayed(ends, body.to_vec())),
-                None => state.counters.unsent_messages += 1,
+            if let Ok(ArchivedPeerMessage::Numbered(position, age_ms, entries)) =
+                PeerMessage::access(&aligned(body))
+            {
+                let Position { series, sequence } = keep(position);
+                let new = || (ends, OutgoingStream::new(series));
+                let (known, stream) = streams.relayed.entry(series).or_insert_with(new);
+                *known = ends;
+                stream.pass_on(now.at, sequence, age_ms.to_native(), entries.to_vec());
+            } else if let Some(route) = Route::onward(links, &state.core, ends) {
+                let message = PeerMessage::Relayed(ends, body.to_vec());
+                links.send_frame(route.link, Kind::PubSub, message.encode());
+            } else {
+                state.counters.unsent_messages += 1;
             }
             state.routing.is_due = true;
         } else if from != to

@@ -23,8 +23,8 @@ def verdict(node):
 
 
 def messages_pass_a_broken_link(cluster):
-    """A subscriber misses nothing, when the link breaks or returns, or when its node is cut off for seconds."""
-    a, b, _ = cluster.nodes
+    """A subscriber misses nothing, when the link or its detour breaks or returns, or when its node is cut off for seconds."""
+    a, b, c = cluster.nodes
     subscriber = subscribe(b, "early")
 
     def step(worker, i):
@@ -42,6 +42,13 @@ def messages_pass_a_broken_link(cluster):
             a.client.must("SET", "key", "value")
             expect(b.client.must("KEYS", "*") == ["key"], "a scan misses a key")
             expect(a.answers() and b.answers(), "a member with a majority is not ready")
+            # Gossip continues, so the first member keeps using the detour.
+            cluster.ip(f"rule add to {b.host} ipproto tcp blackhole", c.host)
+            until(lambda: LINK_DOWN.format(b) in verdict(c), "the detour to fail too")
+            load.advance()
+            cluster.ip(f"rule del to {b.host} ipproto tcp blackhole", c.host)
+            until(lambda: LINK_DOWN.format(b) not in verdict(c), "the detour to return")
+            load.advance()
         until(lambda: LINK_DOWN.format(b) not in verdict(a), "the link to return")
         load.advance()
         with cluster.partition(b.host):
@@ -152,14 +159,17 @@ def slow_member_has_no_backlog(cluster):
     keys, value = [f"ahead:{number}" for number in range(400)], "v" * 100_000
     shaping = "tc qdisc {} dev port3 root tbf rate 20mbit burst 64kb latency 50ms"
     subprocess.run(shaping.format("add").split(), check=True)
+    subscriber = subscribe(c, "busy")
     for key in keys:
         a.client.must("SET", key, value)
+        a.client.must("PUBLISH", "busy", value)
     b.kill()
     before = cluster.sent_bytes()
     a.client.must("INCR", "after the failure")
     megabytes = (cluster.sent_bytes() - before) / 1e6
     print(f"a request has waited for {megabytes:.1f} MB on the slow link")
-    expect(megabytes < 15, "a request has waited behind the backlog")
+    expect(megabytes < 20, "a request has waited behind the backlog")
+    subscriber.close()
     lengths = lambda: set(c.client.pipeline(at("one", "STRLEN", key) for key in keys))
     until(lambda: lengths() == {len(value)}, "the slow member to have all writes")
     subprocess.run(shaping.format("del").split(), check=True)

@@ -382,6 +382,15 @@ impl Coordinator {
         self.flow.backlogged.contains(&node) || self.is_link_slow(now, node)
     }
 
+    /// Returns true if a slow link with `node` would need over `seconds` for its backlog, and nothing holds back
+    /// further requests. A failover to that peer would wait that long.
+    pub fn has_growing_backlog(&self, now: Instant, node: NodeId, seconds: usize) -> bool {
+        let mut windows = self.flow.windows.range((node, 0)..=(node, u16::MAX)).map(|it| it.1);
+        self.is_link_slow(now, node)
+            && !self.is_window_full()
+            && windows.any(|it| it.pace.is_too_slow_for(it.marked_bytes / seconds))
+    }
+
     /// Like [`Coordinator::is_link_slow`], for any peer.
     pub fn has_slow_link(&self, now: Instant) -> bool {
         self.flow.moved_at.values().any(|at| now < *at + MEMORY)

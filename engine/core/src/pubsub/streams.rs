@@ -3,6 +3,7 @@
 //! A broken connection is noticed only after seconds, and its messages then continue on a new one, or
 //! through a third member. A core therefore numbers its batches for each peer, and sends the recent ones
 //! again on every new route. The receiver skips those that it has passed. No acknowledgement is needed.
+//! A third member does the same with the batches that it passes on, because its own connection can break too.
 //!
 //! # Invariants
 //!
@@ -26,7 +27,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 struct Batch {
     sequence: u64,
+    /// When it entered this stream, and its age at that time.
     created_at: Instant,
+    age: Duration,
     entries: Vec<u8>,
 }
 
@@ -68,10 +71,19 @@ impl OutgoingStream {
     }
 
     /// Appends a batch of encoded [entries](super::Entry). [`OutgoingStream::flush`] must follow.
-    pub fn push(&mut self, now: Instant, mut entries: Vec<u8>) {
+    pub fn push(&mut self, now: Instant, entries: Vec<u8>) {
+        self.pass_on(now, self.last.sequence + 1, 0, entries);
+    }
+
+    /// Like [`OutgoingStream::push`], for a batch of another member's stream. Ignores a repetition.
+    pub fn pass_on(&mut self, now: Instant, sequence: u64, age_ms: u32, mut entries: Vec<u8>) {
+        if sequence <= self.last.sequence {
+            return;
+        }
         entries.shrink_to_fit();
-        self.last.sequence += 1;
-        let batch = Batch { sequence: self.last.sequence, created_at: now, entries };
+        self.last.sequence = sequence;
+        let batch =
+            Batch { sequence, created_at: now, age: Duration::from_millis(age_ms.into()), entries };
         self.bytes += batch.memory_bytes();
         self.batches.push_back(batch);
     }
@@ -87,8 +99,8 @@ impl OutgoingStream {
         if route.is_some() {
             let carried = if route == self.route { self.sent_through } else { 0 };
             let first = self.batches.partition_point(|it| it.sequence <= carried);
-            for Batch { sequence, created_at, entries } in self.batches.range(first..) {
-                let age_ms = now.saturating_since(*created_at).as_millis().try_into();
+            for Batch { sequence, created_at, age, entries } in self.batches.range(first..) {
+                let age_ms = (*age + now.saturating_since(*created_at)).as_millis().try_into();
                 let position = Position { sequence: *sequence, ..self.last };
                 send(&PeerMessage::Numbered(position, age_ms.unwrap_or(u32::MAX), entries.clone()));
                 self.queued_bytes += entries.len();
@@ -160,6 +172,21 @@ mod tests {
             routes.pop().unwrap().into_iter().for_each(deliver);
             assert!(delivered.into_iter().eq(0..100), "seed {seed}");
         }
+    }
+
+    /// The connection of the third member loses the first batch, and then is down for the second.
+    #[test]
+    fn third_member_repeats_what_it_has_passed_on() {
+        let (mut relay, mut sent) = (OutgoingStream::new(7), Vec::new());
+        for (sequence, route) in [(5, Some(1)), (6, None), (5, None), (7, Some(2))] {
+            sent.clear();
+            relay.pass_on(at(sequence), sequence, 100, Vec::new());
+            relay.flush(at(sequence), route, |it| sent.push(it.clone()));
+        }
+        let batch = |(sequence, age_ms)| {
+            PeerMessage::Numbered(Position { series: 7, sequence }, age_ms, Vec::new())
+        };
+        assert_eq!(sent, [(5, 102), (6, 101), (7, 100)].map(batch));
     }
 
     #[test]

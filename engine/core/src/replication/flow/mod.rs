@@ -8,7 +8,7 @@ use gridkv_cluster::leader::Message;
 use gridkv_cluster::leader::slots::{Address, Lane};
 use gridkv_cluster::wire::VERSION_MISSED;
 use gridkv_cluster::wire::message::{NO_REPLY, Reply, ReplyKind, encode_key};
-use gridkv_cluster::{NodeId, Now, ShardRange, Version};
+use gridkv_cluster::{Instant, NodeId, Now, ShardRange, Version};
 
 use super::{PeerShard, Replication, ReplicationOutput};
 use crate::reply_to::LinkId;
@@ -22,6 +22,8 @@ const LOAD_PER_MILLISECOND: usize = 32;
 const COMMANDS_PER_LOAD: usize = 16;
 /// The requests of one event loop iteration may overfill the windows by their size, or else by this much.
 const ADMITTED_BYTES_MAX_IF_CONGESTED: usize = 256 << 10;
+/// Busy pub/sub channels may fill a slow link for this many seconds.
+const MESSAGE_BACKLOG_SECONDS: usize = 2;
 
 /// The traffic that the windows do not include yet.
 #[derive(Default)]
@@ -41,6 +43,11 @@ impl Replication {
     /// Returns true if the peers must receive more of what was sent before anything is added.
     pub fn is_window_full(&self) -> bool {
         self.coordinator.is_window_full()
+    }
+
+    /// Returns true if the link to a peer is too slow for the messages of busy channels.
+    pub fn is_too_slow_for_messages(&self, now: Instant, node: NodeId) -> bool {
+        self.coordinator.has_growing_backlog(now, node, MESSAGE_BACKLOG_SECONDS)
     }
 
     /// Counts `bytes` of pub/sub messages against the window of their link.
