@@ -27,6 +27,8 @@ pub enum Bottleneck {
     DiskReads,
     /// The requests in flight waited for the network, for other nodes, or for something that the server does not report.
     Connections,
+    /// Like [`Bottleneck::Connections`], but the cause may be the CPU of a server that was not measured.
+    Unknown,
 }
 
 /// What a GridKV node has done between two replies to `INFO`.
@@ -38,6 +40,8 @@ pub struct Activity {
     pub log_wait_us: f64,
     /// The same for reads from disk.
     pub disk_wait_us: f64,
+    /// True if the node is a member of a cluster, whose other members may have done the work.
+    pub has_peers: bool,
 }
 
 impl Activity {
@@ -55,6 +59,7 @@ impl Activity {
             busy_share: busy_us / (time.as_secs_f64() * 1e6),
             log_wait_us: growth("gridkv_wait_usec_log")? / command_count,
             disk_wait_us: disk_wait_us / command_count,
+            has_peers: infos[1].contains_key("gridkv_members_run_id"),
         })
     }
 }
@@ -84,12 +89,12 @@ impl Bottleneck {
         }
         // Other servers run commands on one thread. Time in which it waits for a CPU counts too.
         let process = || run.server.as_ref().and_then(|it| Some(it.cpus_busy? + it.cpus_awaited?));
-        let busy_share = activity.map(|it| it.busy_share).or_else(process).unwrap_or(0.0);
-        let Activity { log_wait_us, disk_wait_us, .. } = activity.unwrap_or_default();
-        Some(if busy_share >= BUSY_SHARE_MIN {
+        let busy_share = activity.map(|it| it.busy_share).or_else(process);
+        let Activity { log_wait_us, disk_wait_us, has_peers, .. } = activity.unwrap_or_default();
+        Some(if busy_share >= Some(BUSY_SHARE_MIN) {
             Self::Cpu
         } else if log_wait_us.max(disk_wait_us) < service_us * WAIT_SHARE_MIN {
-            Self::Connections
+            if busy_share.is_none() || has_peers { Self::Unknown } else { Self::Connections }
         } else if log_wait_us >= disk_wait_us {
             Self::Syncs
         } else {
@@ -117,6 +122,15 @@ mod tests {
     }
 
     #[test]
+    fn unmeasured_cpu_is_not_ruled_out() {
+        for activity in [None, Some(Activity { has_peers: true, ..Activity::default() })] {
+            let concurrency = Some(Concurrency { in_flight_max: 50, activity });
+            let run = RunMetrics { concurrency, server: None, ..RunMetrics::new(&measurement()) };
+            assert_eq!(Bottleneck::of(&run), Some(Bottleneck::Unknown));
+        }
+    }
+
+    #[test]
     fn saturated_resource_is_named() {
         for (offered, busy_share, log_wait_us, disk_wait_us, expected) in [
             (None, 0.95, 900.0, 0.0, Some(Bottleneck::Cpu)),
@@ -127,7 +141,8 @@ mod tests {
             (Some(20_000.0), 0.5, 900.0, 0.0, None),
         ] {
             let mut run = RunMetrics::new(&measurement());
-            let activity = Some(Activity { busy_share, log_wait_us, disk_wait_us });
+            let activity =
+                Some(Activity { busy_share, log_wait_us, disk_wait_us, has_peers: false });
             run.concurrency = Some(Concurrency { in_flight_max: 50, activity });
             run.latency.as_mut().unwrap().mean_us = 1_000.0;
             (run.rate, run.send_delay) =

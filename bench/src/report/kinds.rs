@@ -252,12 +252,7 @@ fn runs_by_name<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'
 }
 
 fn too_many_errors<'a>(setup: &Setup, rows: impl IntoIterator<Item = &'a Row>) -> Option<String> {
-    let mut runs = rows.into_iter().flat_map(|it| &it.runs);
-    let share = setup.load.errors_max;
-    // A sweep of the rate is meant to reach an overload.
-    let unsent =
-        |run: &RunMetrics| setup.load.offered_rate.and_then(|_| run.too_many_unsent(share));
-    runs.find_map(|it| it.too_many_errors(share).or_else(|| unsent(it)))
+    rows.into_iter().flat_map(|it| &it.runs).find_map(|run| setup.load.failure_of(run))
 }
 
 fn estimates(ratios: &Summary<Ratio>) -> Summary<Estimate> {
@@ -338,7 +333,9 @@ impl Report for SweepReport {
         let misses_bound =
             self.best.is_empty() || required.iter().any(|it| !it.is_eligible(self.bound));
         let unmet_bound = if misses_bound { self.unmet_bound_message() } else { None };
-        self.abort_reason.clone().or(skipped).or(errors).or(unmet_bound)
+        let no_point = (self.is_sweep() && self.best.is_empty())
+            .then(|| "no point of the sweep ran without errors".to_owned());
+        self.abort_reason.clone().or(skipped).or(errors).or(unmet_bound).or(no_point)
     }
 
     fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate> {

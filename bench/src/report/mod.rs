@@ -230,6 +230,13 @@ impl LoadReport {
         self.offered_rate = None;
     }
 
+    /// Returns a message if too many requests of a run have failed, or were never sent.
+    pub(super) fn failure_of(&self, run: &RunMetrics) -> Option<String> {
+        // A sweep of the rate is meant to reach an overload.
+        let unsent = || self.offered_rate.and_then(|_| run.too_many_unsent(self.errors_max));
+        run.too_many_errors(self.errors_max).or_else(unsent)
+    }
+
     fn new(options: &MeasureOptions, targets: &[TargetName]) -> Self {
         let has_remote = targets.iter().any(|it| matches!(it, TargetName::Remote(_)));
         let has_embedded = targets.contains(&TargetName::Embedded);

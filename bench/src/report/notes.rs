@@ -102,6 +102,7 @@ pub enum NoteCode {
     SyncLimit,
     DiskReadLimit,
     ConnectionLimit,
+    UnknownLimit,
     ClosedLoop,
     ExpectedMisses,
     OneMachine,
@@ -135,6 +136,7 @@ impl NoteCode {
             | Self::SyncLimit
             | Self::DiskReadLimit
             | Self::ConnectionLimit
+            | Self::UnknownLimit
             | Self::ClosedLoop
             | Self::ExpectedMisses
             | Self::OneMachine
@@ -300,7 +302,7 @@ fn job_findings(row: &Row, jobs: JobCounts) -> impl Iterator<Item = Finding> {
 }
 
 fn error_findings(setup: &Setup, run: &RunMetrics) -> impl Iterator<Item = Finding> {
-    let failed = run.too_many_errors(setup.load.errors_max).map(|detail| {
+    let failed = setup.load.failure_of(run).map(|detail| {
         let text = "The error rate exceeded the limit, so the results are unreliable.";
         finding(NoteCode::TooManyErrors, text, Some(detail))
     });
@@ -331,6 +333,11 @@ fn bottleneck_finding(run: &RunMetrics) -> Option<Finding> {
             NoteCode::ConnectionLimit,
             "The limit was the requests in flight, not the CPU of the server. Raise --connections \
              or --pipeline.",
+        ),
+        Bottleneck::Unknown => (
+            NoteCode::UnknownLimit,
+            "The limit was the requests in flight, or a server whose CPU was not measured. Raise \
+             --connections to find out.",
         ),
     };
     Some(finding(code, text, Some(format!("{} in flight", run.concurrency?.in_flight_max))))

@@ -116,7 +116,7 @@ pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Bindings {
         ("sync", "auto"),
     ];
     if mode == TuneMode::Embedded {
-        options.extend([("pinned", "true"), ("shared_reads", "true")]);
+        options.extend([("pinned", "false"), ("shared_reads", "true")]);
     }
     options.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -153,7 +153,10 @@ pub(super) fn trials(
         Trial::new("durability", "none", role_given_loss(Loss::Any)),
     ]);
     match mode {
-        TuneMode::Embedded => trials.push(Trial::new("shared_reads", "false", Role::Candidate)),
+        TuneMode::Embedded => trials.extend([
+            Trial::new("pinned", "true", Role::Candidate),
+            Trial::new("shared_reads", "false", Role::Candidate),
+        ]),
         TuneMode::Server => trials.extend([
             Trial::new("connections", connections.div_ceil(4), Role::Advice),
             Trial::new("connections", connections * 4, Role::Advice),

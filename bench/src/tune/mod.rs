@@ -74,8 +74,9 @@ fn tune(tuner: &Tuner<'_>, command_line: String) -> Result<TuneReport, String> {
     }
 
     let mut defaults = choice::defaults(options.mode, tuner.cpus.reserved);
-    if let Some(cache) = tuner.measure.engine.settings.iter().rfind(|it| it.name == "cache") {
-        defaults.insert(cache.name.clone(), cache.value.clone());
+    defaults.extend(fixed_options(&tuner.measure));
+    if defaults["cores"].parse::<usize>().is_err() {
+        return Err("`tune` needs a number for the option `cores`".to_owned());
     }
     let trials = tuner.run_trials(&defaults)?;
     let mut finalists = choice::finalists(&defaults, &trials);
@@ -114,14 +115,21 @@ fn tune(tuner: &Tuner<'_>, command_line: String) -> Result<TuneReport, String> {
     })
 }
 
+/// Returns the options of `--engine`. They replace the defaults, and are not tuned.
+fn fixed_options(measure: &MeasureOptions) -> Bindings {
+    let settings = measure.engine.settings.iter();
+    settings.map(|it| (it.name.replace('-', "_"), it.value.clone())).collect()
+}
+
 fn planned_trials(options: &TuneOptions, cpus: CpuCounts, measure: &MeasureOptions) -> Vec<Trial> {
     let mut trials = choice::trials(options.mode, cpus, measure, options.loss);
-    let is_fixed = measure.engine.settings.iter().any(|it| it.name == "cache");
-    if let Some(size) = options.data_size.filter(|_| !is_fixed) {
+    if let Some(size) = options.data_size {
         let info = rustix::system::sysinfo();
         let memory_bytes = info.totalram.saturating_mul(info.mem_unit.into());
         trials.extend(choice::cache_trials(size.as_u64(), memory_bytes / 2));
     }
+    let fixed = fixed_options(measure);
+    trials.retain(|trial| !fixed.contains_key(trial.option));
     trials
 }
 
@@ -277,8 +285,6 @@ impl<'a> Tuner<'a> {
         });
         let mut settings = vec![EngineSetting::new("data", "{dir}/data")];
         settings.extend(options.iter().map(|(name, value)| EngineSetting::new(name, value)));
-        settings
-            .extend(self.measure.engine.settings.iter().filter(|it| it.name != "cache").cloned());
         if self.is_embedded() {
             let deployment = Deployment::from_target(TargetName::Embedded);
             let mut measure = self.measure.clone();

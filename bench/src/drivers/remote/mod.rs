@@ -166,7 +166,10 @@ impl RemoteTarget {
     /// Returns the counters of the first server, if it is a GridKV node.
     fn gridkv_info(&self) -> Option<Info> {
         self.program.as_ref().filter(|it| it.starts_with("GridKV"))?;
-        Probe::open(&self.address, 0).ok()?.info("INFO server stats persistence eventloop").ok()
+        Probe::open(&self.address, 0)
+            .ok()?
+            .info("INFO server stats persistence eventloop cluster")
+            .ok()
     }
 
     fn resident_bytes(&self) -> Option<u64> {
