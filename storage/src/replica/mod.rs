@@ -41,6 +41,7 @@ use std::iter::once;
 use std::rc::Rc;
 
 use crate::backend::LentEdits;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::edits::Edits;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
@@ -537,10 +538,23 @@ impl<S> ReplicaStore<S> {
         if self.consumers.heads.before_removal(&mut *self.store, first..=last).is_err() {
             return Some(first);
         }
-        self.consumers.on_cleared();
-        self.databases().reset_range(first..=last);
-        self.forget_flushed_counts();
+        // The observer would make clients drop their caches, and most ranges have been purged before.
+        if !self.is_known_empty(TokenRange { first, last }, budget) {
+            self.consumers.on_cleared();
+            self.databases().reset_range(first..=last);
+            self.forget_flushed_counts();
+        }
         self.store.purge_range(first, last, budget)
+    }
+
+    fn is_known_empty(&self, span: TokenRange, budget: usize) -> bool {
+        let mut is_empty = true;
+        let next = self.store.scan_versions(span, budget, &mut |_, _| is_empty = false);
+        if !next.is_ok_and(|next| next.is_none_or(|it| it > span.last)) {
+            return false;
+        }
+        self.store.scan_corrupt(span, &mut |_, _| is_empty = false);
+        is_empty
     }
 
     /// Registers `observer` for all subsequent changes. Expirations and evictions are included only

@@ -199,6 +199,13 @@ fn routes_agree_in_a_sharded_cluster() {
     check_cluster("--storage file", 0, Context::Sharded, &sample_plan(2));
 }
 
+/// A client's node usually has no replica of the key, and its store cannot tell that without reading the disk.
+#[test]
+#[ignore = "slow"]
+fn routes_agree_without_local_replicas() {
+    check_cluster("--storage lsm --replicas 1", 0, Context::Sharded, &sample_plan(6));
+}
+
 /// The deletion of an untagged key has effects besides its writes, because other replicas may have the key.
 #[test]
 #[ignore = "slow"]

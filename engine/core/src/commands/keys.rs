@@ -19,6 +19,8 @@ pub(super) const TTL_NO_EXPIRY: i64 = -1;
 const LISTPACK_FIELD_COUNT_MAX: usize = 512;
 const LISTPACK_BYTES_MAX: usize = 64;
 const EMBSTR_BYTES_MAX: usize = 44;
+/// The typical memory of a record apart from its key and value, in bytes.
+const RECORD_OVERHEAD_BYTES: u64 = 40;
 
 /// `TYPE key`
 pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
@@ -208,8 +210,13 @@ pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
-    call.view.contains(call.key)?;
-    call.reply.integer_or_null(call.view.idle_time(call.key)?.map(|it| it.as_secs().cast_signed()));
+    if call.view.contains(call.key)? {
+        // The local store lacks a key that is being written, or that has no replica here.
+        let idle_time = call.view.idle_time(call.key)?.unwrap_or_default();
+        call.reply.integer(idle_time.as_secs().cast_signed());
+    } else {
+        call.reply.null();
+    }
     Ok(())
 }
 
@@ -238,9 +245,14 @@ pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
         [arg, count] if is_keyword(arg, "SAMPLES") && integer(count)? >= 0 => {}
         _ => return Err(Failure::Syntax),
     }
-    let paging = call.view.peek(call.key)?.and_then(Paging::of).unwrap_or_default();
-    let bytes = call.view.inspect(call.key, crate::shard::Shard::record_bytes)?;
-    let bytes = bytes.map(|it| it.saturating_add(paging.bytes));
-    call.reply.integer_or_null(bytes.map(u64::cast_signed));
+    let Some(record) = call.view.peek(call.key)? else {
+        call.reply.null();
+        return Ok(());
+    };
+    let page_bytes = Paging::of(record).map_or(0, |it| it.bytes);
+    // The local store lacks a key that is being written, or that has no replica here.
+    let estimate = (call.key.bytes.len() + record.value.len()) as u64 + RECORD_OVERHEAD_BYTES;
+    let bytes = call.view.inspect(call.key, crate::shard::Shard::record_bytes)?.unwrap_or(estimate);
+    call.reply.integer(bytes.saturating_add(page_bytes).cast_signed());
     Ok(())
 }

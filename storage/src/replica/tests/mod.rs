@@ -444,3 +444,14 @@ fn observer_learns_of_every_change() {
         assert_eq!(events.len(), 1);
     }
 }
+
+#[test]
+fn purge_of_an_empty_range_is_not_reported() {
+    let (mut fixture, token) = (Fixture::new(Durability::None), token_of(b"key"));
+    fixture.write(1, b"key", b"value", 1);
+    let (sender, events) = crossbeam_channel::unbounded();
+    fixture.shard.set_observer(Rc::new(move |_| sender.send(()).unwrap()));
+    for _ in 0..2 {
+        assert_eq!((fixture.shard.purge_range(token, token, 1), events.len()), (None, 1));
+    }
+}
