@@ -63,6 +63,8 @@ pub(crate) struct Node {
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) sequencer: Arc<Sequencer>,
+    /// The number of embedded transactions that hold or await locks between their calls.
+    pub(crate) interactive_job_count: AtomicUsize,
     pub(crate) long_scripts: Arc<LongScripts>,
     pub(crate) working_memory: Arc<WorkingMemory>,
     pub(crate) memory_budget: Arc<MemoryBudget>,

@@ -247,7 +247,9 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
 #[ignore = "slow"]
 fn listing_agrees_with_the_restore() {
     const BLOCK: usize = 4_096;
-    let damages: [fn(&mut [u8], &[u8]); 6] = [
+    /// Changes a file, given another one.
+    type Damage = fn(&mut [u8], &[u8]);
+    let damages: [Damage; 6] = [
         |_, _| {},
         |file, _| file[..BLOCK].fill(0),
         |file, _| file[100 * BLOCK..][..BLOCK].fill(0),

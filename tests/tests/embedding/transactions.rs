@@ -133,6 +133,25 @@ fn deadlock_with_an_outside_call_ends() {
     assert_matches!(store.transaction(work), Err(Error::Limit(_)));
 }
 
+/// A transaction that holds the keys waits for the mutex, whose holder waits for the keys.
+#[test]
+#[ignore = "slow"]
+fn transactions_may_take_a_mutex_between_their_calls() {
+    let (node, mutex) = (Node::on_two_cores(), tokio::sync::Mutex::new(()));
+    let store = node.blocking().with_timeout(DEADLINE);
+    let work = async |tx: Transaction| {
+        tx.increment("first", 1).await?;
+        let _guard = mutex.lock().await;
+        tx.increment("second", 1).await
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| (0..10).for_each(|_| assert_matches!(store.transaction(work), Ok(_))));
+        }
+    });
+    assert_eq!(store.get("second"), Ok(Some("80".into())));
+}
+
 #[test]
 fn long_read_of_cached_strings_locks_nothing() {
     let node = Node::on_two_cores();

@@ -5,10 +5,17 @@
 //! | a read in the calling thread | for strings in memory, until a core has run a call | reading their versions again |
 //! | a replay | otherwise | running their calls again |
 //! | an interactive job | after a conflict, and for a long log | holding their locks |
+//!
+//! Between two calls, the application may take a lock of its own, for which the owner of an interactive job is waiting.
+//! An attempt without locks therefore waits only briefly for a later call while such a job exists. It then starts over,
+//! which drops the application's lock, and takes the locks of its keys first. This is *wait-die* (Rosenkrantz et al.,
+//! "System Level Concurrency Control for Distributed Database Systems", 1978).
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
+use futures_lite::future::{or, pending};
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Version, WallTime};
 use gridkv_core::commands::embedded::strings::StringRead;
@@ -25,6 +32,7 @@ use crate::api::handle::Handle;
 use crate::api::operations::reply::Request;
 use crate::clock::wall_time;
 use crate::runtime::mailbox::Message;
+use crate::runtime::node::Node;
 use crate::runtime::state::CoreState;
 
 /// A longer log is not replayed for each call, which would take quadratic time.
@@ -37,6 +45,8 @@ const PATIENCE_MIN: Duration = Duration::from_millis(20);
 /// The patience is twice the time that the previous attempt took. A transaction that has still outlasted a long
 /// one this often is waiting for something that its own locks delay.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
+/// How long an attempt without locks waits for a later call while another one has locks.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(50);
 const OVERRUN_COUNT_MAX: u8 = 3;
 const DEADLOCK: &str =
     "the transaction keeps losing its locks; it probably waits for another call on its keys";
@@ -83,6 +93,11 @@ struct OpenJob {
 }
 
 impl OpenJob {
+    fn new(handle: &Handle, connection: Connection) -> Self {
+        handle.node().interactive_job_count.fetch_add(1, Ordering::SeqCst);
+        Self { handle: handle.clone(), connection: Some(connection), sent_count: 0 }
+    }
+
     fn connection(&mut self) -> &mut Connection {
         self.connection.as_mut().expect("the connection lives until drop")
     }
@@ -90,6 +105,7 @@ impl OpenJob {
 
 impl Drop for OpenJob {
     fn drop(&mut self) {
+        self.handle.node().interactive_job_count.fetch_sub(1, Ordering::SeqCst);
         if let Some(home) = self.connection.take().map(|it| it.home()) {
             wake(&self.handle, home);
         }
@@ -99,6 +115,20 @@ impl Drop for OpenJob {
 fn wake(handle: &Handle, home: gridkv_cluster::Token) {
     let (node, wake) = (handle.node(), |state: &mut CoreState| state.core.wake_tasks());
     node.ports[node.layout.core_of(home)].post_now(Message::Call(Box::new(wake)));
+}
+
+/// Ends with a conflict after [`LOCK_WAIT_MAX`] if the node has more than `own_count` interactive jobs, and otherwise never.
+async fn time_out_lock_wait(node: &Node, core: usize, own_count: usize) -> Result<Verdict, Error> {
+    if node.interactive_job_count.load(Ordering::SeqCst) > own_count {
+        let (at, (sender, receiver)) = (Instant::now() + LOCK_WAIT_MAX, oneshot::channel());
+        let alarm = Box::new(move || _ = sender.send(()));
+        let set = move |state: &mut CoreState| state.alarms.entry(at).or_default().push(alarm);
+        node.ports[core].post_now(Message::Call(Box::new(set)));
+        if receiver.await.is_ok() {
+            return Ok(Verdict::Conflict);
+        }
+    }
+    pending().await
 }
 
 impl Attempt {
@@ -277,9 +307,21 @@ impl Attempt {
         };
         let core = self.handle.node().layout.core_of(self.handle.token_of(first.key()));
         let is_commit = matches!(action, Action::Commit);
-        let verdict = match self.patience {
-            None => self.replay(core, action).await,
-            Some(patience) => self.interact(core, action, patience).await,
+        let may_time_out = matches!(action, Action::Call(_))
+            && self.job.as_mut().is_none_or(|it| it.connection().has_ended())
+            && self.log.iter().any(|it| it.expected != Expected::Success);
+        let (node, patience) =
+            (may_time_out.then(|| Arc::clone(self.handle.node())), self.patience);
+        let work = async {
+            match patience {
+                None => self.replay(core, action).await,
+                Some(patience) => self.interact(core, action, patience).await,
+            }
+        };
+        // The work is polled first, so every job ahead of it has been counted.
+        let verdict = match &node {
+            Some(node) => or(work, time_out_lock_wait(node, core, patience.is_some().into())).await,
+            None => work.await,
         };
         match verdict {
             Ok(Verdict::Done(result)) => result.map(Ok),
@@ -327,9 +369,9 @@ impl Attempt {
                     let start = (self.log.clone(), action.clone());
                     let (job, connection, answer) =
                         Connection::open(start, &self.previous, patience, self.placement());
+                    let open = OpenJob::new(&self.handle, connection);
                     self.handle.caller().post(core, Message::Job(job)).await?;
-                    let (handle, connection) = (self.handle.clone(), Some(connection));
-                    (OpenJob { handle, connection, sent_count: 0 }, answer)
+                    (open, answer)
                 }
             };
             if let Ok((result, logged)) = self.handle.caller().wait_for(answer).await {

@@ -185,6 +185,7 @@ impl CoreThreads {
             start_time,
             run_id: run_id(),
             data_id: kept_data.map_or_else(run_id, |it| it.directory().id().to_owned()),
+            interactive_job_count: Default::default(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
             memory_budget: Arc::default(),
