@@ -364,7 +364,12 @@ impl Report for TuneReport {
     fn failure(&self) -> Option<String> {
         let unmet_bound =
             if self.chosen.is_none() { self.finals.unmet_bound_message() } else { None };
-        self.finals.abort_reason.clone().or(unmet_bound)
+        let winner = self.finals.best.first().map(|&index| &self.finals.rows[index]);
+        let sustained = winner.filter(|it| !it.is_lower_bound()).and_then(Row::sustained);
+        let shortfall = (self.required_rate.zip(sustained))
+            .filter(|(required, sustained)| sustained.offered < *required)
+            .map(|_| "the best options do not sustain --required-rate".to_owned());
+        self.finals.abort_reason.clone().or(unmet_bound).or(shortfall)
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
