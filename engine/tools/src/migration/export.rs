@@ -113,7 +113,7 @@ impl Export<'_> {
         for database in Database::all().map(|it| it.index() as u64) {
             let mut cursor = Cursor::default();
             while let Some(mut keys) = cursor.scan(&mut self.client, database)? {
-                keys.retain(|name| !seen.contains(&KeyHash::of(database, name)));
+                keys.retain(|name| seen.insert(KeyHash::of(database, name)));
                 self.copy(database, &keys)?;
             }
         }

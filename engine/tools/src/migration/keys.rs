@@ -27,24 +27,26 @@ impl KeyHash {
     }
 }
 
-/// The server process that has issued a cursor. For another process, the same cursor stands for other keys.
+/// What has issued a cursor: a process of Redis or Valkey, or the data of a GridKV node or cluster. For another
+/// one, the same cursor stands for other keys.
 struct Issuer {
     /// Empty if the server does not tell.
-    run_id: String,
+    id: String,
     /// [`Client::break_count`] before the ID was read.
     break_count: u64,
 }
 
 impl Issuer {
     fn identify(client: &mut Client) -> Result<Self> {
-        let (break_count, info) = (client.break_count, client.info("server")?);
-        Ok(Self { run_id: info_field(&info, "run_id").unwrap_or_default().to_owned(), break_count })
+        let break_count = client.break_count;
+        let info = client.info("cluster")? + &client.info("server")?;
+        let id = info_field(&info, "gridkv_data_id").or_else(|| info_field(&info, "run_id"));
+        Ok(Self { id: id.unwrap_or_default().to_owned(), break_count })
     }
 
-    /// Returns true if `later` is known to be the same process.
+    /// Returns true if `later` is known to be the same.
     fn is_same(&self, later: &Self) -> bool {
-        self.run_id == later.run_id
-            && (!self.run_id.is_empty() || self.break_count == later.break_count)
+        self.id == later.id && (!self.id.is_empty() || self.break_count == later.break_count)
     }
 }
 

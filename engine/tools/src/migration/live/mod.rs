@@ -208,6 +208,9 @@ impl Attempt {
 
     /// Starts the links, and waits until all dumps are complete and valid.
     fn receive_dumps(&mut self, follows: bool) -> Result<Vec<Source>> {
+        if follows {
+            self.watch_replicas()?;
+        }
         (0..self.shards.len())
             .for_each(|index| self.spawn(index, move |shard| link::run(shard, follows)));
         let mut progress = Progress::default();
@@ -441,7 +444,6 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
             if saved.is_none() {
                 directory.reset(primaries.len())?;
             }
-            attempt.watch_replicas()?;
             let sources = attempt.receive_dumps(true)?;
             let key_count = sources.iter().map(|it| it.key_count).sum();
             if saved.is_none() {
