@@ -101,6 +101,8 @@ const EXCEPTIONS: &[Exception] = {
             Documented("In a cluster, an invalidation can be repeated later.")).only_in(CLUSTER),
         exception("move", &[], Anything, Documented("nothing is atomic across slots")).only_in(CLUSTER),
         exception("copy", &[], Anything, Documented("nothing is atomic across slots")).only_with("DB").only_in(CLUSTER),
+        exception("sort sort_ro", &[], Anything, Documented("nothing is atomic across slots"))
+            .only_with("BY").only_in(&[Context::Sharded]),
         exception("memory|usage", REPLY, AnyNumbers, Documented("`MEMORY USAGE` and `OBJECT FREQ` depend on the backend")),
         exception("object|freq", &[Aspect::Reply, Aspect::Statistics], Anything,
             Documented("`MEMORY USAGE` and `OBJECT FREQ` depend on the backend")),

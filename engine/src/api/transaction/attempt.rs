@@ -7,7 +7,7 @@
 //! | an interactive job | after a conflict, and for a long log | holding their locks |
 //!
 //! Between two calls, the application may take a lock of its own, for which the owner of an interactive job is waiting.
-//! An attempt without locks therefore waits only briefly for a later call while such a job exists. It then starts over,
+//! An attempt therefore waits only briefly for a later call while another attempt has such a job. It then starts over,
 //! which drops the application's lock, and takes the locks of its keys first. This is *wait-die* (Rosenkrantz et al.,
 //! "System Level Concurrency Control for Distributed Database Systems", 1978).
 
@@ -45,8 +45,8 @@ const PATIENCE_MIN: Duration = Duration::from_millis(20);
 /// The patience is twice the time that the previous attempt took. A transaction that has still outlasted a long
 /// one this often is waiting for something that its own locks delay.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
-/// How long an attempt without locks waits for a later call while another one has locks.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(50);
+/// How long a later call waits while another attempt has locks. It doubles each time, so that slow calls finish too.
+const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
 const OVERRUN_COUNT_MAX: u8 = 3;
 const DEADLOCK: &str =
     "the transaction keeps losing its locks; it probably waits for another call on its keys";
@@ -79,6 +79,10 @@ pub(super) struct Attempt {
     overrun_count: u8,
     /// The log of the previous attempt, whose keys this one probably needs too.
     previous: Log,
+    /// The call that has met a conflict. The next attempt probably needs its keys too.
+    unfinished: Option<Call>,
+    /// See [`LOCK_WAIT_MIN`].
+    lock_wait: Duration,
     /// The names of the keyspaces that it has used, with their prefixes.
     keyspaces: Vec<(Arc<str>, Vec<u8>)>,
 }
@@ -117,18 +121,18 @@ fn wake(handle: &Handle, home: gridkv_cluster::Token) {
     node.ports[node.layout.core_of(home)].post_now(Message::Call(Box::new(wake)));
 }
 
-/// Ends with a conflict after [`LOCK_WAIT_MAX`] if the node has more than `own_count` interactive jobs, and otherwise never.
-async fn time_out_lock_wait(node: &Node, core: usize, own_count: usize) -> Result<Verdict, Error> {
+/// Returns after `wait` if the node has more than `own_count` interactive jobs, and otherwise never.
+async fn time_out_lock_wait(node: &Node, core: usize, wait: Duration, own_count: usize) {
     if node.interactive_job_count.load(Ordering::SeqCst) > own_count {
-        let (at, (sender, receiver)) = (Instant::now() + LOCK_WAIT_MAX, oneshot::channel());
+        let (at, (sender, receiver)) = (Instant::now() + wait, oneshot::channel());
         let alarm = Box::new(move || _ = sender.send(()));
         let set = move |state: &mut CoreState| state.alarms.entry(at).or_default().push(alarm);
         node.ports[core].post_now(Message::Call(Box::new(set)));
         if receiver.await.is_ok() {
-            return Ok(Verdict::Conflict);
+            return;
         }
     }
-    pending().await
+    pending::<()>().await;
 }
 
 impl Attempt {
@@ -143,6 +147,8 @@ impl Attempt {
             has_lost_locks: false,
             overrun_count: 0,
             previous: Log::new(),
+            unfinished: None,
+            lock_wait: LOCK_WAIT_MIN,
             keyspaces: Vec::new(),
         }
     }
@@ -156,8 +162,12 @@ impl Attempt {
             return Err(Error::Limit(DEADLOCK.into()));
         }
         let patience = self.patience.unwrap_or_default().max(elapsed).saturating_mul(2);
+        if let Some(call) = self.unfinished.take() {
+            self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
+        }
         Ok(Self {
             overrun_count,
+            lock_wait: self.lock_wait,
             direct_reads: None,
             patience: Some(patience.max(PATIENCE_MIN)),
             previous: std::mem::take(&mut self.log),
@@ -307,21 +317,10 @@ impl Attempt {
         };
         let core = self.handle.node().layout.core_of(self.handle.token_of(first.key()));
         let is_commit = matches!(action, Action::Commit);
-        let may_time_out = matches!(action, Action::Call(_))
-            && self.job.as_mut().is_none_or(|it| it.connection().has_ended())
-            && self.log.iter().any(|it| it.expected != Expected::Success);
-        let (node, patience) =
-            (may_time_out.then(|| Arc::clone(self.handle.node())), self.patience);
-        let work = async {
-            match patience {
-                None => self.replay(core, action).await,
-                Some(patience) => self.interact(core, action, patience).await,
-            }
-        };
-        // The work is polled first, so every job ahead of it has been counted.
-        let verdict = match &node {
-            Some(node) => or(work, time_out_lock_wait(node, core, patience.is_some().into())).await,
-            None => work.await,
+        let is_later = self.log.iter().any(|it| it.expected != Expected::Success);
+        let verdict = match &action {
+            Action::Call(call) if is_later => self.send_later_call(core, call.clone()).await,
+            _ => self.dispatch(core, action).await,
         };
         match verdict {
             Ok(Verdict::Done(result)) => result.map(Ok),
@@ -330,6 +329,34 @@ impl Attempt {
             Err(Error::Unknown { why }) => Err(Error::NotApplied { why }),
             Err(error) => Err(self.handle.refine(error, Access::Read, core)),
         }
+    }
+
+    async fn dispatch(&mut self, core: usize, action: Action) -> Result<Verdict, Error> {
+        match self.patience {
+            None => self.replay(core, action).await,
+            Some(patience) => self.interact(core, action, patience).await,
+        }
+    }
+
+    /// Runs a call after which the application has had a result. Ends with a conflict if it may wait for locks.
+    async fn send_later_call(&mut self, core: usize, call: Call) -> Result<Verdict, Error> {
+        let (node, wait) = (Arc::clone(self.handle.node()), self.lock_wait);
+        let own_count = self.patience.is_some().into();
+        let work = async { Some(self.dispatch(core, Action::Call(call.clone())).await) };
+        let timeout = async {
+            time_out_lock_wait(&node, core, wait, own_count).await;
+            None
+        };
+        // The work is polled first, so every job ahead of it has been counted.
+        let verdict = or(work, timeout).await;
+        if verdict.is_none() {
+            self.lock_wait = wait.saturating_mul(2);
+        }
+        let verdict = verdict.unwrap_or(Ok(Verdict::Conflict));
+        if matches!(verdict, Ok(Verdict::Conflict)) {
+            self.unfinished = Some(call);
+        }
+        verdict
     }
 
     fn placement(&self) -> Placement<'_> {

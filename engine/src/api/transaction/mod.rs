@@ -122,7 +122,7 @@ impl Handle {
     /// After a conflict, a transaction locks its keys, or in a cluster their slot, against readers and writers.
     /// So does one with over 32 calls, or 256 if it reads only in the calling thread. It gives the locks up if its
     /// next call takes over 20 ms, or twice as long as the attempt that has failed. A slow transaction on a busy
-    /// key therefore finishes too, and delays the other users of that key. Meanwhile, an attempt without locks starts
+    /// key therefore finishes too, and delays the other users of that key. Meanwhile, another attempt may start
     /// over if one of its later calls takes over 50 ms, because it may hold a lock of the application.
     ///
     /// # Errors

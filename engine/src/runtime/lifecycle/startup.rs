@@ -101,6 +101,18 @@ fn create_mailboxes(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), Open
     (0..core_count).map(create).collect::<Result<_, _>>().map_err(|error| core_error(0, &error))
 }
 
+/// Returns the value of [`Node::data_id`].
+fn data_id(config: &Config, data: Option<&DataDir>) -> String {
+    let kept = data.filter(|_| !config.accepts_loss);
+    kept.map_or_else(run_id, |it| it.directory().id().to_owned())
+}
+
+/// Returns a place for the reader of each shard, if other threads may read the shards.
+fn shared_readers<T>(config: &Config, shard_count: u16) -> Vec<OnceLock<T>> {
+    let count = if config.has_shared_reads { shard_count } else { 0 };
+    (0..count).map(|_| OnceLock::new()).collect()
+}
+
 /// Opens the data directory if the node needs one. Also returns the number of shards.
 fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<DataDir>>, u16), OpenError> {
     let shard_count = config
@@ -166,8 +178,6 @@ impl CoreThreads {
         let resources = open(&config, layout, data.as_ref(), start_time)?;
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
-        let reader_count = if config.has_shared_reads { shard_count.into() } else { 0 };
-        let kept_data = data.as_ref().filter(|_| !config.accepts_loss);
         let node = Arc::new(Node {
             process: ForkGeneration::current(),
             extensions: resources.state,
@@ -184,7 +194,7 @@ impl CoreThreads {
             recovered_bytes: AtomicU64::new(0),
             start_time,
             run_id: run_id(),
-            data_id: kept_data.map_or_else(run_id, |it| it.directory().id().to_owned()),
+            data_id: data_id(&config, data.as_deref()),
             interactive_job_count: Default::default(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
@@ -192,7 +202,7 @@ impl CoreThreads {
             is_deadlocked: AtomicBool::default(),
             sequencer: Arc::default(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
-            shared_readers: vec![OnceLock::new(); reader_count],
+            shared_readers: shared_readers(&config, shard_count),
             removal_listener: on_removal,
             undelivered: Undelivered::default(),
             core_stopped: Event::new(),
@@ -206,13 +216,9 @@ impl CoreThreads {
         });
         let hosted_core = (last_core == LastCore::CallerThread).then_some(core_count - 1);
         let mut threads = Self::new(node, hosted_core, data, socket_files);
-        let hosted = threads.start_cores::<D>(
-            mailboxes,
-            &listeners,
-            resources.core_listeners,
-            registry,
-            services,
-        )?;
+        let per_core = resources.core_listeners;
+        let hosted =
+            threads.start_cores::<D>(mailboxes, &listeners, per_core, registry, services)?;
         threads.node.record_startup_memory();
         Ok((threads, hosted))
     }
