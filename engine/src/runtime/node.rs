@@ -58,8 +58,6 @@ pub(crate) struct Node {
     pub(crate) start_time: WallTime,
     /// A random identifier that changes at every restart.
     pub(crate) run_id: String,
-    /// Identifies a standalone node's data. It changes if a restart may have lost some, as with a restored snapshot.
-    pub(crate) data_id: String,
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) sequencer: Arc<Sequencer>,

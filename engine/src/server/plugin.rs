@@ -102,6 +102,7 @@ impl Plugin for ServerPlugin {
             config_overrides: ConfigOverrides::default(),
             client_listeners,
             core_listeners: core_ports.listeners,
+            data_id: data.filter(|_| !config.accepts_loss).map(|it| it.directory().id().to_owned()),
             slots_cache: SlotsCache::default(),
             census: Default::default(),
             tls_listener,

@@ -26,6 +26,8 @@ pub(crate) struct ServerNode {
     pub(crate) client_listeners: Vec<ClientListener>,
     /// The listeners of each core's own ports, which follow `client_listeners` on its ring.
     pub(crate) core_listeners: Vec<Vec<CoreListener>>,
+    /// The ID of the data directory, unless this run may have lost some of its data.
+    pub(crate) data_id: Option<String>,
     pub(crate) slots_cache: SlotsCache,
     pub(crate) census: crate::api::census::Census,
     pub(crate) tls_listener: Option<TlsListener>,

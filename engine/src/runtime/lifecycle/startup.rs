@@ -101,12 +101,6 @@ fn create_mailboxes(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), Open
     (0..core_count).map(create).collect::<Result<_, _>>().map_err(|error| core_error(0, &error))
 }
 
-/// Returns the value of [`Node::data_id`].
-fn data_id(config: &Config, data: Option<&DataDir>) -> String {
-    let kept = data.filter(|_| !config.accepts_loss);
-    kept.map_or_else(run_id, |it| it.directory().id().to_owned())
-}
-
 /// Returns a place for the reader of each shard, if other threads may read the shards.
 fn shared_readers<T>(config: &Config, shard_count: u16) -> Vec<OnceLock<T>> {
     let count = if config.has_shared_reads { shard_count } else { 0 };
@@ -194,7 +188,6 @@ impl CoreThreads {
             recovered_bytes: AtomicU64::new(0),
             start_time,
             run_id: run_id(),
-            data_id: data_id(&config, data.as_deref()),
             interactive_job_count: Default::default(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),

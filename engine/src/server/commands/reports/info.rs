@@ -348,7 +348,8 @@ fn info_cluster(report: &mut String, call: &TaskCall, data: &InfoData) {
     if let Some(id) = data.cluster_id {
         field(report, "gridkv_data_id", id);
     } else if !data.is_loading {
-        field(report, "gridkv_data_id", &call.handle.node().data_id);
+        let node = call.handle.node();
+        field(report, "gridkv_data_id", node.server().data_id.as_ref().unwrap_or(&node.run_id));
     }
     if let Some((id, may_omit_keys)) = data.members {
         field(report, "gridkv_members_run_id", id);
