@@ -13,6 +13,7 @@
 //! - Memory that a shard cannot free is not given to another.
 //! - A shard is owed memory once the node exceeds its budget by a quarter of an equal share. The
 //!   writes of a replica cannot wait, so it evicts its own keys instead, from a quarter of the budget on.
+//! - An index on disk that is within its limit owes nothing, because its own writes do not wait either.
 //! - A shard is owed memory only while the others make progress in freeing it.
 //! - No shard has to evict before all have published their claims.
 
@@ -322,7 +323,12 @@ impl Lease {
         // to its cache.
         let useful_bytes = claim.wanted_bytes.max(cache_bytes.unwrap_or(0)).saturating_mul(2);
         let is_evicting_replica = store.charged_bytes().is_some();
-        let tolerance_bytes = if is_evicting_replica { total_bytes / 4 } else { share / 4 };
+        let tolerance_bytes = match (is_scaled, is_evicting_replica) {
+            // While its eviction lags, an index fills all of its limit, and so claims a third more.
+            (true, _) => total_bytes / 3,
+            (false, true) => total_bytes / 4,
+            (false, false) => share / 4,
+        };
         let available_bytes = self.borrow_for_records(claim, write_bytes, tolerance_bytes);
         let mut limit = available_bytes.min(useful_bytes.max(share));
         if is_evicting_replica {

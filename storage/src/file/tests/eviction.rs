@@ -192,3 +192,29 @@ fn deletions_evict_nothing_from_another_shard() {
     lease.write(&mut fx.store, std::iter::repeat_n(&deletion, 8_000), 0, |_| Ok(())).unwrap();
     assert!(!member.must_evict(0), "during one large deletion");
 }
+
+/// The writes of the other shard would otherwise wait for as long as this one keeps receiving its own.
+#[test]
+fn shard_whose_eviction_lags_owes_no_memory() {
+    let (budget, memory_bytes) = (Arc::default(), Some(2 * LIMIT_BYTES));
+    let limits = NodeLimits { memory_bytes, eviction: Eviction::Lru, cache_bytes: None };
+    let mut shards = [0, 1].map(|index| {
+        let (mut fx, _) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));
+        let mut lease = Lease::new(Arc::clone(&budget), index, 2);
+        lease.configure(&mut fx.store, limits);
+        (lease, fx)
+    });
+    // Neither store gets time to evict.
+    for number in 0.. {
+        let mut is_full = false;
+        for (lease, fx) in &mut shards {
+            lease.tick(&mut fx.store, Instant::ZERO, Activity::default());
+            assert!(!lease.is_owed(), "after {number} keys");
+            is_full |= fx.write(&key(number), Some(b"value"), None).is_err();
+        }
+        if is_full {
+            let index_bytes = shards[0].1.store.log_stats().unwrap().index_bytes;
+            return assert!(index_bytes > LIMIT_BYTES / 8 * 7, "{index_bytes} bytes");
+        }
+    }
+}
