@@ -78,13 +78,13 @@ impl ChangeConsumers {
     ) -> Result<backend::Applied, Error> {
         self.heads.before_write(store, token, mutation.version)?;
         let expiry_observer = self.expiry_observer.as_deref().filter(|it| it.is_active());
-        let expired_at = expiry_observer.and_then(|_| replaced_expiry(store, token, mutation));
+        let replaced = expiry_observer.and_then(|_| replaced_expiry(store, token, mutation));
         self.databases.track(store, once((token, mutation.key)), |store| {
             let result = self.lease.write(store, once(mutation), 0, apply);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
             if has_won {
-                if let Some((observer, expired_at)) = expiry_observer.zip(expired_at) {
-                    observer.on_replaced(token, mutation.key, expired_at);
+                if let Some((observer, (version, expired_at))) = expiry_observer.zip(replaced) {
+                    observer.on_replaced(token, mutation.key, version, expired_at);
                 }
                 on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);
                 self.change_count += u64::from(!is_hidden(mutation.key));

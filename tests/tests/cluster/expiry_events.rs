@@ -107,6 +107,21 @@ fn reused_keys_expire_once_before_the_upgrade() {
     check_reuse(Spec::memory().with(&format!("--protocol {}", VERSION_EXPIRIES - 1)));
 }
 
+/// The full member is the first replica of a third of the keys, and never gets their values.
+#[test]
+#[ignore = "slow"]
+fn full_member_loses_no_events_of_the_others() {
+    let mut cluster = Cluster::new(3, &Spec::memory().with("--cores 1 --keyspace-events Ex"));
+    cluster.members[2].set("--max-memory", "1");
+    cluster.start_all();
+    cluster.wait_until_ready();
+    let mut subscribers: Vec<_> = cluster.connect_all().into_iter().map(subscribe).collect();
+    for (member, prefix) in ["first", "second"].into_iter().enumerate() {
+        set_expiring(&mut cluster.members[member].connect(), &keys(prefix));
+        assert_events(&mut subscribers, &keys(prefix));
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn next_replica_reports_while_first_is_down() {

@@ -13,7 +13,7 @@ use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::pubsub::Entry;
-use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
+use gridkv_cluster::{Mutation, NodeId, Token, ValueType, Version, WallTime};
 use gridkv_storage::replica::ExpiryObserver;
 use gridkv_storage::{RemovalCause, StoreEvent};
 
@@ -102,8 +102,8 @@ impl ExpiryObserver for ChangedKeys {
         self.directory.wants_events()
     }
 
-    fn on_replaced(&self, token: Token, key: &[u8], expired_at: WallTime) {
-        self.record_expiry(token, key, expired_at);
+    fn on_replaced(&self, token: Token, key: &[u8], version: Version, expired_at: WallTime) {
+        self.record_expiry(token, key, version.node, expired_at);
     }
 }
 
@@ -199,8 +199,8 @@ impl ChangedKeys {
         self.awaited.borrow_mut().insert(key.map(<[u8]>::to_vec), name.unwrap_or("none"));
     }
 
-    fn record_expiry(&self, token: Token, key: &[u8], expired_at: WallTime) {
-        let events = match self.expiry_reporter.borrow().recipients(token, expired_at) {
+    fn record_expiry(&self, token: Token, key: &[u8], writer: NodeId, expired_at: WallTime) {
+        let events = match self.expiry_reporter.borrow().recipients(token, writer, expired_at) {
             Recipients::Nobody => return,
             Recipients::Node => &self.events,
             Recipients::Cluster => &self.cluster_events,
@@ -213,11 +213,12 @@ impl ChangedKeys {
         self.record_for_waiters(event);
         match *event {
             StoreEvent::Applied(_, mutation) => self.on_write(mutation),
-            StoreEvent::Removed { token, key: Some(key), expires_at, cause, .. }
+            StoreEvent::Removed { token, key: Some(key), version, expires_at, cause, .. }
                 if self.directory.wants_events() =>
             {
                 if cause == RemovalCause::Expired {
-                    self.record_expiry(token, key, expires_at.unwrap_or(WallTime::MAX));
+                    let expired_at = expires_at.unwrap_or(WallTime::MAX);
+                    self.record_expiry(token, key, version.node, expired_at);
                 } else {
                     let event = Event { class: b'e', name: b"evicted", key };
                     event.encode(&mut self.events.borrow_mut());

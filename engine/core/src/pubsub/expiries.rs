@@ -1,13 +1,14 @@
 //! Decides which replica of a key sends the keyspace event of its expiry.
 //!
 //! Each replica notices an expiry once: when it collects the value, or when a write replaces it. The
-//! first replica that is alive reports it to all members, and the others stay silent. This needs no
-//! coordination, but an event can be lost or repeated while the members disagree about who is alive,
+//! replica that wrote the value reports it to all members, because a broken link or a full disk may have kept
+//! the value from the others. If the writer is dead or no replica, the first live replica reports it. This
+//! needs no coordination, but an event can be lost or repeated while the members disagree about who is alive,
 //! or when the replicas of a slot change.
 
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_EXPIRIES;
-use gridkv_cluster::{Token, WallTime};
+use gridkv_cluster::{NodeId, Token, WallTime};
 
 /// The subscribers to which this node reports an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +34,19 @@ impl ExpiryReporter {
         }
     }
 
-    pub(super) fn recipients(&self, token: Token, expired_at: WallTime) -> Recipients {
+    pub(super) fn recipients(
+        &self,
+        token: Token,
+        writer: NodeId,
+        expired_at: WallTime,
+    ) -> Recipients {
         // Older members report to their own subscribers, and to no others.
         let Some(state) = self.state.as_ref().filter(|it| it.topology.version >= VERSION_EXPIRIES)
         else {
             return Recipients::Node;
         };
-        let reporter = state.placement.replicas(token).iter().find(|it| state.alive.contains(it));
+        let live = state.placement.replicas(token).iter().filter(|it| state.alive.contains(it));
+        let reporter = live.min_by_key(|it| **it != writer);
         if reporter.is_some_and(|it| Some(*it) == state.local) && expired_at >= self.started_at {
             Recipients::Cluster
         } else {
