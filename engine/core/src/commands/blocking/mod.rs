@@ -26,7 +26,7 @@ use gridkv_cluster::{TokenKey, WallTime};
 use crate::commands::collections::check_blocking_pop;
 use crate::commands::collections::stream_reads::{StreamRead, write_header};
 use crate::commands::slot_transaction::routing_key;
-use crate::commands::table::find;
+use crate::commands::table::resolve;
 use crate::exec::key_use::MOVES;
 use crate::exec::transaction::Transaction;
 use crate::exec::{Command, KeySearch, is_keyword};
@@ -356,7 +356,7 @@ impl BlockingCommand {
     fn next_request(&self) -> Transaction {
         if let Some(at) = self.unresolved.last() {
             let key = &self.args[at - self.keys.len()];
-            return request_of(&[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]);
+            return request_of(&[b"XINFO", b"STREAM", key]);
         }
         if let TypeCheck::Probing(index) = self.type_check {
             return self.probe(self.tried[index]);
@@ -417,10 +417,13 @@ impl BlockingCommand {
         assert_eq!(self.state, State::InFlight, "each request has one reply");
         self.state = State::Ready;
         let is_error = reply.starts_with(b"-");
-        if !is_error && let Some(at) = self.unresolved.pop() {
-            // The ID follows the headers of the reply, of the entry and of the ID itself.
-            let id = reply.split(|byte| *byte == b'\n').nth(3);
-            self.args[at] = id.map_or(&b"0"[..], <[u8]>::trim_ascii_end).to_vec();
+        if (!is_error || reply.starts_with(b"-ERR no such key"))
+            && let Some(at) = self.unresolved.pop()
+        {
+            // The ID follows the name of its field and its own header.
+            let lines = reply.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+            let id = lines.skip_while(|it| *it != b"last-generated-id").nth(2);
+            self.args[at] = id.unwrap_or(b"0").to_vec();
             return;
         }
         if let TypeCheck::Probing(index) = self.type_check {
@@ -500,7 +503,8 @@ fn is_null(reply: &[u8]) -> bool {
 }
 
 fn request_of(args: &[&[u8]]) -> Transaction {
-    Transaction::single(find(args[0]).expect("the command is in the table"), args)
+    let command = resolve(args[0], || args.get(1).copied());
+    Transaction::single(command.expect("the command is in the table"), args)
 }
 
 /// Appends the strings and scores of a reply.

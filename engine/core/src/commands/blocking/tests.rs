@@ -1,6 +1,7 @@
 //! Tests of the state machine of a blocked client.
 
 use super::*;
+use crate::commands::table::find;
 use crate::exec::text;
 
 /// Runs a request in a cluster. Each step is an input and the actions that it must cause.
@@ -171,10 +172,12 @@ fn slots_are_tried_one_at_a_time() {
         &[("", a), ("*-1|", b), ("*-1|", "join"), ("wake", a), ("+x|", "+x|")],
     );
     let steps = [
-        ("", "XREVRANGE b + - COUNT 1"),
-        ("*1|*2|$3|7-1|*0|", "XREAD BLOCK 0 STREAMS a 5"),
+        ("", "XINFO STREAM b"),
+        ("*2|$17|last-generated-id|$3|7-1|", "XREAD BLOCK 0 STREAMS a 5"),
         ("*1|+a|", "XREAD BLOCK 0 STREAMS b 7-1"),
         ("*1|+b|", "*2|+a|+b|"),
     ];
     check("XREAD BLOCK 0 STREAMS a b 5 $", &steps);
+    let steps = [("", "XINFO STREAM a"), ("-ERR no such key|", "XREAD BLOCK 0 STREAMS a 0")];
+    check("XREAD BLOCK 0 STREAMS a $", &steps);
 }
