@@ -130,7 +130,12 @@ fn deadlock_with_an_outside_call_ends() {
         tx.increment("key", 1).await?;
         store.increment("key", 1)
     };
-    assert_matches!(store.transaction(work), Err(Error::Limit(_)));
+    // Each also waits for the locks of the others, which must not add to its patience.
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| assert_matches!(store.transaction(work), Err(Error::Limit(_))));
+        }
+    });
 }
 
 /// A transaction that holds the keys waits for the mutex, whose holder waits for the keys.

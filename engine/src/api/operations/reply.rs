@@ -1,8 +1,10 @@
 //! An operation on its way to a [`Store`](super::Store), and its future.
 
+use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use gridkv_core::commands::embedded::{Call, Output};
 use gridkv_core::error::Error;
@@ -58,6 +60,21 @@ pub(crate) enum Progress<'a> {
     Taken,
 }
 
+thread_local! {
+    /// The total of the innermost [`measure_waits`] in this thread.
+    static WAITED: Cell<Option<Duration>> = const { Cell::new(None) };
+}
+
+/// Runs `poll`, and adds to `total` how long the operations that it polls have waited since their last poll.
+pub(crate) fn measure_waits<T>(total: &mut Duration, poll: impl FnOnce() -> T) -> T {
+    let outer = WAITED.replace(Some(Duration::ZERO));
+    let result = poll();
+    let waited = WAITED.get().unwrap_or_default();
+    WAITED.set(outer.map(|it| it + waited));
+    *total += waited;
+    result
+}
+
 /// A future of `Result<T, Error>`, which works with any executor. It owns a copy of the arguments,
 /// and does nothing until it is polled.
 #[must_use = "an operation does nothing unless it is awaited"]
@@ -65,19 +82,21 @@ pub struct Reply<'a, T> {
     call: Option<Call>,
     progress: Progress<'a>,
     convert: Convert<T>,
+    /// Set only within [`measure_waits`].
+    polled_at: Option<Instant>,
 }
 
 impl<'a, T> Reply<'a, T> {
     #[inline]
     pub(crate) const fn new(handle: &'a Handle, call: Call, convert: Convert<T>) -> Self {
-        Self { call: Some(call), progress: Progress::Unsent(handle), convert }
+        Self { call: Some(call), progress: Progress::Unsent(handle), convert, polled_at: None }
     }
 
     pub(crate) fn boxed(
         future: impl Future<Output = Result<Output, Error>> + Send + 'a,
         convert: Convert<T>,
     ) -> Self {
-        Self { call: None, progress: Progress::Boxed(Box::pin(future)), convert }
+        Self { call: None, progress: Progress::Boxed(Box::pin(future)), convert, polled_at: None }
     }
 }
 
@@ -86,7 +105,7 @@ impl<T> Future for Reply<'_, T> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, progress, convert } = &mut *self;
+        let Self { call, progress, convert, polled_at } = &mut *self;
         if let Progress::Unsent(handle) = *progress {
             *progress = Progress::Taken;
             if let Some(output) = call.as_ref().and_then(|it| handle.read_call(it)) {
@@ -94,14 +113,20 @@ impl<T> Future for Reply<'_, T> {
             }
             *progress = handle.send(call.take().expect("a call starts once"))?;
         }
-        let result = match progress {
+        let waited = WAITED.get();
+        let poll = match progress {
             Progress::Sent { handle, ticket, access, core } => {
-                let result = ready!(Pin::new(ticket).poll(context));
-                result.map_err(|error| handle.refine(error, *access, *core))
+                let poll = Pin::new(ticket).poll(context);
+                poll.map_err(|error| handle.refine(error, *access, *core))
             }
-            Progress::Boxed(future) => ready!(future.as_mut().poll(context)),
+            Progress::Boxed(future) => future.as_mut().poll(context),
             _ => panic!("a future is polled after it has completed"),
         };
+        if let Some(waited) = waited {
+            let now = Instant::now();
+            WAITED.set(Some(waited + (now - polled_at.replace(now).unwrap_or(now))));
+        }
+        let result = ready!(poll);
         *progress = Progress::Taken;
         Poll::Ready(result.and_then(*convert))
     }

@@ -153,15 +153,18 @@ impl Attempt {
         }
     }
 
-    /// Returns the attempt that follows this one, which has met a conflict after `elapsed`.
-    pub(super) fn next(&mut self, elapsed: Duration) -> Result<Self, Error> {
+    /// Returns the attempt that follows this one, which has met a conflict.
+    ///
+    /// `own_time` is its duration without the waits for the store. Those include the patience of other jobs, so
+    /// deadlocked transactions would multiply each other's patience.
+    pub(super) fn next(&mut self, own_time: Duration) -> Result<Self, Error> {
         self.release_locks();
         let is_overrun = self.has_lost_locks && self.patience.is_some_and(|it| it >= LONG_PATIENCE);
         let overrun_count = self.overrun_count + u8::from(is_overrun);
         if overrun_count == OVERRUN_COUNT_MAX {
             return Err(Error::Limit(DEADLOCK.into()));
         }
-        let patience = self.patience.unwrap_or_default().max(elapsed).saturating_mul(2);
+        let patience = self.patience.unwrap_or_default().max(own_time).saturating_mul(2);
         if let Some(call) = self.unfinished.take() {
             self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
         }

@@ -7,7 +7,7 @@ mod calls;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_lite::future::{poll_fn, yield_now};
 use gridkv_core::commands::embedded::Output;
@@ -16,7 +16,7 @@ use gridkv_core::error::Error;
 use self::attempt::{Attempt, Conflict};
 use self::calls::{Calls, Turn};
 use crate::api::handle::Handle;
-use crate::api::operations::reply::{Convert, Reply, Request};
+use crate::api::operations::reply::{Convert, Reply, Request, measure_waits};
 use crate::api::operations::{AsyncStore, Store};
 
 /// A call that has met a conflict yields this often, so that its attempt can be dropped. If that does not
@@ -131,7 +131,7 @@ impl Handle {
     /// [`Handle::set`], [`Error::RequestMemory`] and [`Error::TransactionTooLarge`].
     ///
     /// `work` should not wait for a call outside the transaction that needs its locks. On a busy key, that is
-    /// a deadlock, which ends with [`Error::Limit`] after about ten seconds.
+    /// a deadlock, which ends with [`Error::Limit`] after it has held those locks for about ten seconds.
     ///
     /// # Cancel safety
     ///
@@ -156,11 +156,13 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
     let mut calls = Calls::new(Attempt::new(handle.clone()));
     loop {
         let (guard, started_at) = (EndOnDrop(calls), Instant::now());
-        let current = &guard.0;
+        let (current, mut waited) = (&guard.0, Duration::ZERO);
         let result = {
             let mut future = pin!(work(Transaction { prefix, calls: Arc::clone(current) }));
             let poll = |context: &mut std::task::Context<'_>| {
-                if let Poll::Ready(result) = future.as_mut().poll(context) {
+                if let Poll::Ready(result) =
+                    measure_waits(&mut waited, || future.as_mut().poll(context))
+                {
                     return Poll::Ready(Some(result));
                 }
                 current.assist(context);
@@ -168,6 +170,7 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
             };
             poll_fn(poll).await
         };
+        let own_time = started_at.elapsed().saturating_sub(waited);
         current.end();
         let mut attempt = current.attempt.lock().await;
         if let Some(result) = result.filter(|_| !current.has_conflict()) {
@@ -177,7 +180,7 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
                 (_, result) => return result,
             }
         }
-        calls = Calls::new(attempt.next(started_at.elapsed())?);
+        calls = Calls::new(attempt.next(own_time)?);
     }
 }
 
