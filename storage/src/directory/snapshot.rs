@@ -327,31 +327,36 @@ impl Directory {
         Ok(list.info())
     }
 
-    /// Opens a snapshot read-only, for verification or restore.
+    /// Opens a snapshot read-only, for verification or restore. Only its
+    /// [metadata files](super::SnapshotFiles::metadata) must be present.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError`], including when one of its files is missing or has the wrong size.
+    /// [`DirectoryError`] if one of those is missing or damaged.
     pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
-        for (index, shard) in (0..manifest.shards).zip(&list.shards) {
-            shard.files.iter().try_for_each(|file| file.verify_size(&shard_path(path, index)))?;
+        Ok((Self::from_manifest(path, manifest, None)?, list.info()))
+    }
+
+    /// Checks that a shard of a snapshot has the segments with which the snapshot was taken. Otherwise returns the
+    /// path of one that is missing or has another size, or that of the shard.
+    pub(crate) fn replaced_segment(&self, index: u16) -> Result<Option<PathBuf>, DirectoryError> {
+        if !Self::is_snapshot(&self.path) {
+            return Ok(None);
         }
-        Ok((Self::from_manifest(path, manifest, None)?, list.info()))
-    }
-
-    /// Returns true if a shard of a snapshot has other segments than when the snapshot was taken.
-    pub(crate) fn has_replaced_segments(&self, index: u16) -> Result<bool, DirectoryError> {
-        let Some(digest) = self.manifest.digests.get(usize::from(index)) else { return Ok(false) };
-        let (_, list) = FileList::read(&self.path)?;
-        Ok(list.digest(&self.path, index)? != *digest)
-    }
-
-    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::metadata) are
-    /// present. The caller must put all files of a shard in place before reading that shard.
-    pub fn open_snapshot_metadata(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
-        let (manifest, list) = FileList::read(path)?;
-        Ok((Self::from_manifest(path, manifest, None)?, list.info()))
+        let ((_, list), shard) = (FileList::read(&self.path)?, self.shard_path(index));
+        for file in &list.shards[usize::from(index)].files {
+            let path = shard.join(&file.name);
+            match path.metadata() {
+                Ok(metadata) if metadata.len() == file.bytes => {}
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(io("stat", &path)(error));
+                }
+                _ => return Ok(Some(path)),
+            }
+        }
+        let Some(digest) = self.manifest.digests.get(usize::from(index)) else { return Ok(None) };
+        Ok((list.digest(&self.path, index)? != *digest).then_some(shard))
     }
 
     /// Returns true if the directory at `path` is a snapshot.
@@ -476,20 +481,6 @@ impl FileList {
             part: self.part.clone(),
             has_catalog: self.has_catalog,
         }
-    }
-}
-
-impl ListedFile {
-    /// Checks that the file exists in the directory `shard` and has the listed size.
-    fn verify_size(&self, shard: &Path) -> Result<(), DirectoryError> {
-        let path = shard.join(&self.name);
-        let reason = match path.metadata().map(|it| it.len()) {
-            Ok(len) if len == self.bytes => return Ok(()),
-            Ok(len) => format!("it has {len} bytes instead of {}", self.bytes),
-            Err(error) if error.kind() == ErrorKind::NotFound => "it is missing".to_owned(),
-            Err(error) => return Err(io("stat", &path)(error)),
-        };
-        Err(DirectoryError::Damaged { path, reason })
     }
 }
 

@@ -361,10 +361,12 @@ fn incomplete_or_altered_snapshot_is_damaged() {
     let (path, _) = directory.take_snapshot(&spec(&snapshot, &files), &|| false).unwrap();
     let refused = || Directory::open_snapshot(&path).unwrap_err().to_string();
     let file = path.join("shard-0000/2.log");
+    let replaced = || Directory::open_snapshot(&path).unwrap().0.replaced_segment(0).unwrap();
+    assert_eq!(replaced(), None);
     std::fs::remove_file(&file).unwrap();
-    assert!(refused().contains("2.log") && refused().contains("it is missing"), "{}", refused());
+    assert_eq!(replaced().as_ref(), Some(&file));
     std::fs::write(&file, "short").unwrap();
-    assert!(refused().contains("5 bytes instead of 16"), "{}", refused());
+    assert_eq!(replaced().as_ref(), Some(&file));
     let list = std::fs::read_to_string(path.join("SNAPSHOT")).unwrap();
     std::fs::write(path.join("SNAPSHOT"), list.replace("2.log", "1.log")).unwrap();
     assert!(refused().contains("its checksum does not match"), "{}", refused());

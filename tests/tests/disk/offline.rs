@@ -168,8 +168,6 @@ fn restore_that_fails_leaves_no_directory() {
     let entry = std::fs::read_dir(data.join("snapshots")).unwrap().next().unwrap().unwrap();
     let snapshot = entry.path();
     assert!(restore(&snapshot, &["--shards", "none"]).contains("--shards"));
-    std::fs::remove_file(&wal_files(&snapshot)[0]).unwrap();
-    assert!(restore(&snapshot, &[]).contains("it is missing"));
     // A node cannot run on a snapshot directory either.
     let mut node = command(&["--storage", "file", "--data", snapshot.to_str().unwrap()]);
     node.args(["--listen", "127.0.0.1:0", "--admin", "off"]);

@@ -212,6 +212,34 @@ fn replaced_lsm_file_is_no_silent_loss() {
     check_each_path("lsm", 7);
 }
 
+#[test]
+#[ignore = "slow"]
+fn snapshot_without_a_segment_restores_the_others() {
+    let (root, data) = temp_path("data");
+    let (copy, restored) = (root.path().join("copy"), root.path().join("restored"));
+    let mut server = start("file", &data);
+    (0..=LAST_ROUND).for_each(|round| write(&server, "file", round));
+    server.connect().cmd("GRIDKV SNAPSHOT taken");
+    assert!(server.terminate().success());
+    let snapshot = data.join("snapshots/taken");
+    let mut segments = walk(&snapshot, "shard-0000".as_ref());
+    segments.retain(|it| it.extension().is_some_and(|it| it == "log"));
+    assert!(segments.len() > 1, "{segments:?}");
+    let damages: [fn(&Path); 2] = [remove, |path| fs::write(path, "short").unwrap()];
+    for (segment, damage) in segments.iter().flat_map(|path| damages.map(|it| (path, it))) {
+        replace(&copy, &snapshot);
+        damage(&copy.join(segment));
+        run_cli(&["check", "--data", utf8(&copy)]).assert_code(1);
+        remove(&restored);
+        let output = run_cli(&["restore", "--from", utf8(&copy), "--data", utf8(&restored)]);
+        output.assert_failure("readable keys");
+        let found = read(&start("file", &restored));
+        let is_current = |(number, it): &(usize, &Value)| has_value(it, *number, LAST_ROUND);
+        let count = found.iter().enumerate().filter(is_current).count();
+        assert!(count > KEY_COUNT / 3, "{count} keys without {}", segment.display());
+    }
+}
+
 /// Flips a bit in each table of a shard, one at a time.
 #[test]
 #[ignore = "slow"]

@@ -119,8 +119,7 @@ impl Scratch {
         if let Some((file, _)) = unlisted {
             return Err(format!("the manifest of {label} does not list {file}"));
         }
-        let (directory, info) =
-            Directory::open_snapshot_metadata(&path).map_err(|it| error_chain(&it))?;
+        let (directory, info) = Directory::open_snapshot(&path).map_err(|it| error_chain(&it))?;
         Ok(Source { label, directory, info, remote: Some((part.clone(), manifest)) })
     }
 

@@ -46,7 +46,8 @@ use crate::disk::{
 /// A minimal cache, because an offline store serves no reads.
 const CACHE_BYTES: u64 = 64 << 10;
 /// Describes a shard of a snapshot that differs from its digest.
-const REPLACED: &str = "a segment, which is not the one that the snapshot was taken with";
+const REPLACED: &str =
+    "a segment, which is missing or not the one that the snapshot was taken with";
 
 /// The result of checking a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -236,7 +237,7 @@ pub fn has_lost_segments(snapshot: &Path) -> Result<bool, OfflineError> {
                 }
                 Err(_) => true,
             };
-        if is_lost || directory.has_replaced_segments(index)? {
+        if is_lost || directory.replaced_segment(index)?.is_some() {
             return Ok(true);
         }
     }
@@ -257,7 +258,9 @@ pub(super) fn recover_shard(
         FileStorage::recover(disk, file_options(directory, &path), &options, recovery).map_err(
             |source| OfflineError::Open { directory: path.display().to_string(), source },
         )?;
-    if report.damages.is_empty() && directory.has_replaced_segments(index)? {
+    if report.damages.is_empty()
+        && let Some(path) = directory.replaced_segment(index)?
+    {
         let part = DamagedPart::UnknownRecords(REPLACED);
         report.damages.push(Damage::new(path.display().to_string(), None, 0, 0, part));
         store.lost_count += 1;
