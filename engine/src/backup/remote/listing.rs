@@ -71,10 +71,31 @@ pub(super) fn list_owners(store: &dyn Store) -> StoreResult<BTreeSet<String>> {
 ///
 /// Fails if the store cannot be read.
 pub fn list_parts(store: &dyn Store) -> StoreResult<Vec<UploadedPart>> {
+    collect_parts(store, |_| Ok(()))
+}
+
+/// Like [`list_parts`], but also notices the files that have disappeared since their owner's last upload. Lists all
+/// files, and requests those that the listing omits.
+///
+/// # Errors
+///
+/// Fails if the store cannot be read.
+pub fn audit_parts(store: &dyn Store) -> StoreResult<Vec<UploadedPart>> {
+    collect_parts(store, |index| {
+        index.adopt_listed(store).and_then(|_| index.verify_unlisted(store))
+    })
+}
+
+fn collect_parts(
+    store: &dyn Store,
+    update: impl Fn(&mut Index) -> StoreResult<()>,
+) -> StoreResult<Vec<UploadedPart>> {
     let by_name = |part: UploadedPart| ((part.id.clone(), part.owner.clone()), part);
     let mut parts: BTreeMap<_, _> = list_manifests(store)?.into_iter().map(by_name).collect();
     for owner in list_owners(store)? {
-        for (name, part) in Index::load(store, &owner)?.parts().into_iter().map(by_name) {
+        let mut index = Index::load(store, &owner)?;
+        update(&mut index)?;
+        for (name, part) in index.parts().into_iter().map(by_name) {
             if parts.contains_key(&name) || has_manifest(store, &part)? {
                 parts.insert(name, part);
             }

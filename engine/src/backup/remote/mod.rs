@@ -45,7 +45,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub use self::listing::{is_complete, list_parts, origins};
+pub use self::listing::{audit_parts, is_complete, list_parts, origins};
 pub use self::manifest::{SnapshotId, UploadManifest, UploadedFile, UploadedPart, owner};
 pub(crate) use self::retention::SCHEDULED_PREFIX;
 pub use self::retention::remove;

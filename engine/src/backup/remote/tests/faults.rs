@@ -39,6 +39,20 @@ fn damaged_backup_is_listed_until_its_repair() {
     assert_eq!((store.upload(&old, "ab"), store.intact_cuts("")), (Ok(1), vec![1, 2]));
 }
 
+#[test]
+fn audit_notices_a_deleted_file() {
+    let store = Memory::open();
+    store.upload(&part("", "x", 1), "ab").unwrap();
+    store.upload(&part("", "x", 2), "bc").unwrap();
+    let audit =
+        || audit_parts(&store).unwrap().iter().map(UploadedPart::is_intact).collect::<Vec<_>>();
+    store.state().hidden = Some("segments");
+    assert_eq!(audit(), [true, true]);
+    store.state().hidden = None;
+    store.state().files.remove(&TestStore::key_of("", "a"));
+    assert_eq!(audit(), [false, true]);
+}
+
 /// Injects one fault into the next round. Returns true if it has damaged a file.
 fn inject(store: &TestStore, rng: &mut Rng) -> bool {
     let ids: Vec<_> = list_parts(store).unwrap().iter().map(|it| it.id.to_string()).collect();

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
 use gridkv::backup::remote::{
-    Failure, Store, UploadedFile, UploadedPart, is_complete, list_parts, open_store, origins,
+    Failure, Store, UploadedFile, UploadedPart, audit_parts, is_complete, open_store, origins,
     remove,
 };
 
@@ -36,7 +36,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
         print_line(&format!("removed {} parts of {id}", remove(&store, id)?));
         return Ok(());
     }
-    let all = list_parts(&store)?;
+    let all = audit_parts(&store)?;
     let (origins, mut unreadable_count) = (origins(&all), 0);
     for parts in all.chunk_by(|previous, next| previous.id == next.id) {
         let id = &parts[0].id;
