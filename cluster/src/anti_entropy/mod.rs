@@ -274,7 +274,8 @@ impl AntiEntropy {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
         let previous = self.view.replace(Rc::clone(view));
         if previous.as_ref().is_none_or(|it| it.epoch() != view.epoch()) {
-            self.rebuild_sections(now.at, view);
+            let is_unchanged = |it: &Rc<View>| it.topology.has_same_replicas(&view.topology);
+            self.rebuild_sections(now.at, view, previous.as_ref().is_some_and(is_unchanged));
             self.adopt_round(now, view.topology.gc.round);
             self.expedite(now.at);
         }
@@ -330,7 +331,7 @@ impl AntiEntropy {
 
     /// Recomputes the sections for a new topology. Sections with unchanged replicas keep their
     /// state.
-    fn rebuild_sections(&mut self, now: Instant, view: &View) {
+    fn rebuild_sections(&mut self, now: Instant, view: &View, has_same_replicas: bool) {
         let rebuilt =
             build_sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let previous = std::mem::replace(&mut self.sections, rebuilt);
@@ -344,7 +345,7 @@ impl AntiEntropy {
             let is_reusable = |it: &Section| it.epoch == section.epoch || !is_needed;
             let is_same = |it: &Section| it.range == section.range && is_reusable(it);
             if let Some(same) = previous.next_if(is_same) {
-                section.inherit_from(same);
+                section.inherit_from(same, has_same_replicas);
             }
         }
         self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));

@@ -179,7 +179,7 @@ impl Section {
     }
 
     /// Inherits the peer state of the section that this one replaces.
-    pub(super) fn inherit_from(&mut self, old: Self) {
+    pub(super) fn inherit_from(&mut self, old: Self, has_same_replicas: bool) {
         let is_same_epoch = old.epoch == self.epoch;
         if is_same_epoch
             || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node))
@@ -193,7 +193,7 @@ impl Section {
         if !is_same_epoch {
             for peer in &mut self.peers {
                 peer.merged = MergeState::Pending;
-                peer.started_at = None;
+                peer.started_at = peer.started_at.filter(|_| has_same_replicas);
             }
         }
     }

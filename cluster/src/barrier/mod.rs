@@ -176,7 +176,7 @@ impl Barrier {
 
     /// Takes the current view, and returns the queries to send.
     pub fn poll_queries(&mut self, now: Instant, view: View) -> Vec<(NodeId, BarrierQuery)> {
-        if view.topology.slots != self.view.topology.slots {
+        if !view.topology.has_same_replicas(&self.view.topology) {
             self.sets = self.writes.replica_sets(&view);
             self.epoch = view.epoch();
             for participant in self.participants.values_mut() {

@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 
 use super::layout::Layout;
 use super::replica_set::{REPLICA_COUNT_MAX, majority};
-use super::{Topology, is_member_set};
+use super::{Member, Topology, is_member_set};
 use crate::model::NodeId;
 use crate::model::token::{SLOT_COUNT, Slot};
 
@@ -173,6 +173,19 @@ fn rebuild(
         }
     }
     topology.slots = runs;
+}
+
+impl Topology {
+    /// Returns true if each slot has the same replicas, with the same stores, in both topologies. Their epochs
+    /// may differ, as they do after a flush. Takes linear time in the number of runs.
+    pub(crate) fn has_same_replicas(&self, other: &Self) -> bool {
+        let is_same = |(own, other): (&SlotRun, &SlotRun)| {
+            (own.last, &own.current, &own.next) == (other.last, &other.current, &other.next)
+        };
+        let has_same_store =
+            |own: &Member| other.by_node(own.node()).is_none_or(|it| it.store == own.store);
+        self.slots.iter().zip(&other.slots).all(is_same) && self.members.iter().all(has_same_store)
+    }
 }
 
 /// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists

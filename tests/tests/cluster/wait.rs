@@ -47,6 +47,26 @@ fn wait_counts_all_replicas_on_every_route() {
     assert_eq!(client.cmd_text("WAITAOF 0 1 20"), "0 0", "no member has a disk");
 }
 
+/// A flush starts a new epoch for all slots. That must not be taken for a change of their replicas.
+#[test]
+#[ignore = "slow"]
+fn wait_ends_beside_repeated_flushes() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--cores 1"));
+    let [mut client, mut flusher] = [0, 1].map(|node| cluster.members[node].connect());
+    flusher.cmd_ok("SELECT 1");
+    std::thread::scope(|scope| {
+        let waiter = scope.spawn(|| {
+            for route in (0..ROUTES.len()).cycle().take(3 * ROUTES.len()) {
+                assert_eq!(write_on_route(&mut client, route, "WAIT 2 0"), "2", "route {route}");
+            }
+        });
+        while !waiter.is_finished() {
+            flusher.cmd_ok("SET key value");
+            flusher.cmd_ok("FLUSHDB");
+        }
+    });
+}
+
 #[test]
 fn wait_does_not_count_dead_members() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());

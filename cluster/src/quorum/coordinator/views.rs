@@ -28,8 +28,9 @@ impl Coordinator {
         if let Some(local) = view.local {
             self.clock.set_node(local);
         }
-        let is_unchanged =
-            |old: &View| old.epoch() == view.epoch() || old.topology.slots == view.topology.slots;
+        let is_unchanged = |old: &View| {
+            old.epoch() == view.epoch() || old.topology.has_same_replicas(&view.topology)
+        };
         if !previous.as_deref().is_some_and(is_unchanged) {
             self.barrier_events.on_placement(now.at);
         }
