@@ -207,3 +207,36 @@ fn consumers_are_served_at_the_memory_limit() {
     let program = ServerProcess::start(&["--max-memory", "2MiB", "--cores", "2", "--shards", "2"]);
     gridkv_tests::full::check_consumers_at_memory_limit(&mut program.connect());
 }
+
+/// A set that only detects duplicates is rarely changed.
+#[test]
+fn write_without_an_effect_counts_as_an_access() {
+    let server = ServerProcess::start(&[
+        "--storage",
+        "memory",
+        "--max-memory",
+        "64MiB",
+        "--eviction",
+        "lfu",
+    ]);
+    let mut client = server.connect();
+    let cases = [
+        ("SADD # a", "SADD # a"),
+        ("SADD # a", "SREM # b"),
+        ("ZADD # 1 a", "ZADD # 1 a"),
+        ("ZADD # 1 a", "ZREMRANGEBYSCORE # 2 3"),
+        ("RPUSH # a", "LREM # 0 b"),
+        ("XADD # 1 a b", "XDEL # 2"),
+        ("HSET # a 1", "HDEL # b"),
+        ("HSET # a 1", "HDEL # b c"),
+        ("HSET # a 1", "HSETNX # a 1"),
+        ("SET # a", "SET # a NX"),
+        ("SET # a", "PERSIST #"),
+        ("SET # a", "EXPIRE # 1 XX"),
+    ];
+    for (number, (setup, write)) in cases.into_iter().enumerate() {
+        let requests = [setup, "OBJECT FREQ #", write, write, write, "OBJECT FREQ #"];
+        let replies = client.pipeline(requests.map(|it| it.replace('#', &number.to_string())));
+        assert_ne!(replies[1], replies[5], "{write}");
+    }
+}

@@ -116,6 +116,8 @@ fn expire_in(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
     let holds = condition.holds(record.expires_at, expires_at);
     if holds {
         set_expiry(call.view, call.key, Some(expires_at))?;
+    } else {
+        call.view.touch(call.key)?;
     }
     call.reply.integer(i64::from(holds));
     Ok(())
@@ -126,6 +128,8 @@ pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
     let has_expiry = call.view.peek(call.key)?.is_some_and(|record| record.expires_at.is_some());
     if has_expiry {
         set_expiry(call.view, call.key, None)?;
+    } else {
+        call.view.touch(call.key)?;
     }
     call.reply.integer(i64::from(has_expiry));
     Ok(())

@@ -299,7 +299,14 @@ impl OpenRoot<'_> {
         let mut collection = self.collection(view);
         let (result, expires_at) = (work(&mut collection), collection.expires_at);
         self.expires_at = expires_at;
-        let written = if result.is_ok() && self.must_write() { self.write(view) } else { Ok(()) };
+        let written = match result {
+            Ok(_) if self.must_write() => self.write(view),
+            // Only a write has counted as an access so far.
+            Ok(_) if self.exists && !self.opener.mode.is_read_only() => {
+                view.touch(self.opener.key).map(drop)
+            }
+            _ => Ok(()),
+        };
         close(view, self.buffers);
         written?;
         result

@@ -166,7 +166,7 @@ pub(crate) fn edit_hash(view: &mut View, key: Key<'_>, edits: &mut Edits<'_>) ->
     {
         let changes_count = match (edit, splice.field_existed()) {
             (Edit::Set(_), existed) => !existed,
-            (_, false) => return Ok(0),
+            (_, false) => return view.touch(key).map(|_| 0),
             (edit, true) => matches!(edit, Edit::Remove(_)),
         };
         if edit_in_place(view, key, &splice) {
@@ -206,7 +206,7 @@ fn edit_copy(
     };
     edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
     if edits.is_empty() {
-        return Ok(0);
+        return view.touch(key).map(|_| 0);
     }
     let old_count = fields.live_count(now);
     let remaining = fields.write(edits, expires_at, Some(now), scratch);
