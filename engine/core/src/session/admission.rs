@@ -291,8 +291,8 @@ impl<H: Host> Session<H> {
     /// would take the `QUEUED` of its later commands for their results.
     #[cold]
     fn reject_command(&mut self, host: &mut H, command: &Command, mut failure: Failure) {
-        if matches!(command.run, Run::Exec) && self.client.multi.take().is_some() {
-            drop(self.client.watches.take());
+        if matches!(command.run, Run::Exec) {
+            drop((self.client.multi.take(), self.client.watches.take()));
             let text = failure.to_string();
             failure =
                 Failure::text(text.strip_prefix("ERR ").unwrap_or(&text).to_owned()).for_exec();
