@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::model::NodeId;
 use crate::quorum::ReplicaState;
-use crate::topology::Topology;
 use crate::topology::placement::Placement;
+use crate::topology::{FlushScope, Topology};
 
 /// The state of the cluster as this node knows it.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub struct ClusterState {
     pub stopping: BTreeSet<NodeId>,
     /// The state of this node's replicas.
     pub replica_state: ReplicaState,
+    /// The slots whose replicas count as [frozen](ReplicaState::Frozen), whatever the state of the others.
+    pub frozen: FlushScope,
     /// True if an earlier process of this node was in the cluster.
     pub has_restarted: bool,
     /// True if a member, or a core of this node, has completed its comparisons in the current

@@ -203,6 +203,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
             reply_bytes_max: crate::quorum::REPLY_BYTES_MAX,
             view: &view,
             replica_state: source.pick(&[Serving, Serving, Frozen, Empty]),
+            frozen: crate::topology::FlushScope::NONE,
             is_recovered: &|_| false,
             wall,
         };

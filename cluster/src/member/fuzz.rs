@@ -104,7 +104,7 @@ impl Harness {
                 MemberOutput::Response(reply_to, _) => {
                     assert!(self.pending.remove(&reply_to), "a request gets at most one response");
                 }
-                MemberOutput::Survey(reply_to) => self.surveys.push(reply_to),
+                MemberOutput::Survey(reply_to, _) => self.surveys.push(reply_to),
                 MemberOutput::Installed(topology) => self.observed.record_topology(&topology),
                 MemberOutput::Persist(_) => {
                     assert!(!self.is_persisting, "at most one write is in flight");

@@ -48,7 +48,7 @@ use crate::topology::consensus::{
 use crate::topology::gc::GcReport;
 use crate::topology::placement::Placement;
 use crate::topology::slots::Backfill;
-use crate::topology::{self, Change, Epoch, Refusal, Topology, is_placeholder_address};
+use crate::topology::{self, Change, Epoch, FlushScope, Refusal, Topology, is_placeholder_address};
 
 /// Time for which a member is presumed alive if it has not been heard from since this node started
 /// or since the member joined. One round trip establishes whether it is reachable.
@@ -162,8 +162,8 @@ pub enum MemberOutput {
     PeerRequest(SocketAddr, Request),
     /// Send a reply.
     Response(ReplyTo, Response),
-    /// Send [`Input::Surveyed`] once all cores have stopped accepting writes.
-    Survey(ReplyTo),
+    /// Send [`Input::Surveyed`] once all cores have stopped accepting writes to these slots.
+    Survey(ReplyTo, FlushScope),
     /// The new cluster state.
     State(ClusterState),
     /// A topology was installed. The next state contains it.
@@ -494,7 +494,8 @@ impl Membership {
             }
         }
         if let Some(state) = &self.state
-            && state.replica_state != self.replica_state(&state.topology)
+            && (state.replica_state != self.replica_state(&state.topology)
+                || state.frozen != self.consensus.frozen())
         {
             self.republish_state(now);
         }
@@ -564,7 +565,9 @@ impl Membership {
             ConsensusOutput::Response(reply_to, reply) => MemberOutput::Response(reply_to, reply),
             ConsensusOutput::Survey(reply_to) => {
                 self.republish_state(now);
-                MemberOutput::Survey(reply_to)
+                let is_joining = reply_to == ReplyTo::LOCAL_SURVEY;
+                let scope = if is_joining { FlushScope::ALL } else { self.consensus.frozen() };
+                MemberOutput::Survey(reply_to, scope)
             }
             // The new replica state is published after all outputs have been handled.
             ConsensusOutput::Thaw => return,
@@ -640,6 +643,7 @@ impl Membership {
             suspected,
             stopping,
             replica_state,
+            frozen: self.consensus.frozen(),
             has_restarted: self.consensus.has_restarted() || replica_state == ReplicaState::Empty,
             is_collecting: !topology.gc.reported.is_empty()
                 || self.gc_reports.values().any(|it| it.round == topology.gc.round),
@@ -655,7 +659,7 @@ impl Membership {
         let local = &self.consensus.local().member;
         match topology.member(local.id()) {
             Some(member) if member.store != local.store => ReplicaState::Empty,
-            _ if self.consensus.is_frozen() => ReplicaState::Frozen,
+            _ if self.consensus.frozen() == FlushScope::ALL => ReplicaState::Frozen,
             Some(member) if topology.recovering.contains(&member.node) => ReplicaState::Recovering,
             _ => ReplicaState::Serving,
         }

@@ -148,7 +148,7 @@ impl Net {
                     node.observed.push(Some(state.replica_state));
                     continue;
                 }
-                MemberOutput::Survey(reply_to) => {
+                MemberOutput::Survey(reply_to, _) => {
                     // A node that surveys itself is not a member.
                     if reply_to != ReplyTo::LOCAL_SURVEY {
                         node.observed.push(None);
@@ -536,7 +536,13 @@ fn impersonated_requests_are_refused() {
     let replaces = String::new();
     let change = Change::Remove { id: victim.id };
     let requests = [
-        Request::Prepare { update: TopologyUpdate::UpToDate, base, ballot, must_freeze: false },
+        Request::Prepare {
+            update: TopologyUpdate::UpToDate,
+            base,
+            ballot,
+            must_freeze: false,
+            spared: 0,
+        },
         Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },
         Request::Join { member: moved, cluster: topology.cluster, is_empty: true, replaces },
     ];

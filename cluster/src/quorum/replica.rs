@@ -7,6 +7,7 @@ use crate::model::time::WallTime;
 use crate::model::token::Token;
 use crate::model::{Timestamp, Version};
 use crate::probe;
+use crate::topology::FlushScope;
 use crate::wire::message::{
     Leadership, NO_REPLY, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId,
 };
@@ -98,6 +99,8 @@ pub struct Context<'a> {
     pub view: &'a View,
     /// The state of the node's replicas.
     pub replica_state: ReplicaState,
+    /// The slots that are frozen nevertheless.
+    pub frozen: FlushScope,
     /// For a recovering node, returns true if it has caught up on a token.
     pub is_recovered: &'a dyn Fn(Token) -> bool,
     /// Returns the consensus state of a token's slot.
@@ -141,6 +144,8 @@ impl Context<'_> {
     #[inline]
     fn state_for(&self, token: Token) -> ReplicaState {
         match self.replica_state {
+            ReplicaState::Empty => ReplicaState::Empty,
+            _ if self.frozen.contains(token.slot()) => ReplicaState::Frozen,
             ReplicaState::Recovering if (self.is_recovered)(token) => ReplicaState::Serving,
             replica_state => replica_state,
         }

@@ -10,8 +10,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::slots::{self, BACKFILL_COUNT_MAX, Backfill};
 use super::{
-    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, Flushes, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
-    ZoneId, insert_sorted,
+    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, FlushScope, Flushes, MEMBER_COUNT_MAX, Member,
+    REVOKED_COUNT_MAX, Topology, ZoneId, insert_sorted,
 };
 use crate::model::token::database::Database;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
@@ -285,8 +285,9 @@ impl Topology {
         next.drop_stale_layout();
         if !change.is_progress_report() {
             // A new epoch ends every term, including the shared ones, which have no successor.
-            let renews_all = change.is_flush() || next.leader_zone != self.leader_zone;
-            slots::plan_migrations(&mut next, &new_stores, renews_all);
+            let renews_all = next.leader_zone != self.leader_zone;
+            let renewed = if renews_all { FlushScope::ALL } else { FlushScope::of(change, self) };
+            slots::plan_migrations(&mut next, &new_stores, renewed);
         }
         next.remove_departed();
         let version_min = next.members.iter().map(|member| member.version).min();

@@ -10,9 +10,55 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::{Change, Topology};
 use crate::model::cutoffs::Cutoffs;
-use crate::model::token::database::Database;
+use crate::model::token::Slot;
+use crate::model::token::database::{Database, DatabaseZero};
 use crate::model::{NodeId, Timestamp, Version};
+
+/// The slots that pause for the vote on a flush: all, or those of some databases that have one slot each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FlushScope(pub(super) u16);
+
+impl FlushScope {
+    /// No slot.
+    pub const NONE: Self = Self(0);
+    /// Every slot.
+    pub const ALL: Self = Self(u16::MAX);
+
+    /// Returns the slots whose records `change` flushes.
+    pub(super) fn of(change: &Change, base: &Topology) -> Self {
+        let is_single = DatabaseZero::of_secret(&base.token_secret) == DatabaseZero::Single;
+        match *change {
+            Change::FlushDatabase { database, .. } if database > 0 || is_single => {
+                Self(1_u16.unbounded_shl(database.into()))
+            }
+            _ if change.is_flush() => Self::ALL,
+            _ => Self::NONE,
+        }
+    }
+
+    /// Returns the slots that are in either scope.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub(super) fn covers(self, other: Self) -> bool {
+        self.union(other) == self
+    }
+
+    /// Returns true if the scope includes `slot`. Takes linear time in the number of its databases.
+    #[inline]
+    pub fn contains(self, slot: Slot) -> bool {
+        self != Self::NONE && (self == Self::ALL || self.database_slots().any(|it| it == slot))
+    }
+
+    pub(super) fn database_slots(self) -> impl Iterator<Item = Slot> {
+        let databases = Database::all().filter(move |it| self.0 & (1 << it.number()) != 0);
+        databases.map(|it| DatabaseZero::Single.slot(it.prefix()))
+    }
+}
 
 /// The versions below which records have been flushed.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -87,7 +133,6 @@ impl Flushes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::Change;
     use crate::topology::tests::topology;
 
     #[test]
@@ -96,6 +141,25 @@ mod tests {
         let bytes = topology(1, 1).with(&change).encode();
         let root = &bytes[bytes.len() - 112..];
         assert_eq!(root[44..60], [0, 0, 0, 0, 8, 7, 6, 5, 4, 3, 2, 1, 0x0b, 0x0a, 0, 0]);
+    }
+
+    #[test]
+    fn flush_renews_only_the_slots_of_its_database() {
+        for placement in [DatabaseZero::Sharded, DatabaseZero::Single] {
+            let before = Topology { token_secret: placement.secret([7; 16]), ..topology(5, 3) };
+            let token_key = crate::TokenKey::new(before.token_secret);
+            for database in Database::all() {
+                let change = Change::FlushDatabase { timestamp: 7, database: database.number() };
+                let (after, scope) = (before.with(&change), FlushScope::of(&change, &before));
+                for slot in Slot::all() {
+                    let is_flushed = token_key.database_slot(database).is_none_or(|it| it == slot);
+                    let run = after.slots.partition_point(|it| it.last < slot.number());
+                    assert_eq!(after.slots[run].epoch == after.epoch, is_flushed, "{change:?}");
+                    assert_eq!(scope.contains(slot), is_flushed, "{change:?}");
+                }
+                assert!(after.has_same_replicas(&before));
+            }
+        }
     }
 
     #[test]

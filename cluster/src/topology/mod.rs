@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
-pub use self::flushes::Flushes;
+pub use self::flushes::{FlushScope, Flushes};
 use self::gc::GcState;
 use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;

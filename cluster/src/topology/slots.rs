@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 
 use super::layout::Layout;
 use super::replica_set::{REPLICA_COUNT_MAX, majority};
-use super::{Member, Topology, is_member_set};
+use super::{FlushScope, Member, Topology, is_member_set};
 use crate::model::NodeId;
 use crate::model::token::{SLOT_COUNT, Slot};
 
@@ -177,21 +177,25 @@ fn rebuild(
 
 impl Topology {
     /// Returns true if each slot has the same replicas, with the same stores, in both topologies. Their epochs
-    /// may differ, as they do after a flush. Takes linear time in the number of runs.
+    /// may differ, as they do after a flush. O(n log n) in the number of runs.
     pub(crate) fn has_same_replicas(&self, other: &Self) -> bool {
-        let is_same = |(own, other): (&SlotRun, &SlotRun)| {
-            (own.last, &own.current, &own.next) == (other.last, &other.current, &other.next)
+        let is_same_at = |last: u16| {
+            let [own, other] =
+                [self, other].map(|it| &it.slots[it.slots.partition_point(|run| run.last < last)]);
+            (&own.current, &own.next) == (&other.current, &other.next)
         };
         let has_same_store =
             |own: &Member| other.by_node(own.node()).is_none_or(|it| it.store == own.store);
-        self.slots.iter().zip(&other.slots).all(is_same) && self.members.iter().all(has_same_store)
+        self.slots.iter().chain(&other.slots).all(|run| is_same_at(run.last))
+            && self.members.iter().all(has_same_store)
     }
 }
 
 /// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists
-/// the members with a new store, which invalidates earlier requests to them. With `renews_all`,
-/// every slot starts a new epoch.
-pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], renews_all: bool) {
+/// the members with a new store, which invalidates earlier requests to them. The `renewed` slots
+/// start a new epoch in any case.
+pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], renewed: FlushScope) {
+    split_runs(topology, renewed.database_slots().map(|it| (it.number(), it.number())));
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     let gone = topology.gone.clone();
@@ -203,7 +207,8 @@ pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], renew
         };
         let has_new_store =
             new_stores.iter().any(|it| run.current.contains(it) || run.next.contains(it));
-        if run.next != next || has_new_store || renews_all {
+        let is_renewed = Slot::new(run.last).is_some_and(|it| renewed.contains(it));
+        if run.next != next || has_new_store || is_renewed {
             run.next = next;
             run.epoch = epoch;
             run.backfilled.clear();
@@ -217,7 +222,7 @@ pub(super) fn apply_backfills(topology: &mut Topology, ranges: &[(u16, Backfill)
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     // A backfilled range may start or end inside a run.
-    split_runs(topology, ranges);
+    split_runs(topology, ranges.iter().map(|(_, range)| (range.first, range.last)));
     let backfilled = backfilled_by(topology, ranges);
     rebuild(topology, &layout, |run, index, target| {
         let previous_count = run.backfilled.len();
@@ -251,10 +256,10 @@ fn backfilled_by(topology: &Topology, ranges: &[(u16, Backfill)]) -> Vec<NodeSet
     backfilled
 }
 
-/// Splits runs at the boundaries of `ranges`.
-fn split_runs(topology: &mut Topology, ranges: &[(u16, Backfill)]) {
-    let mut ends: Vec<u16> = ranges.iter().map(|(_, range)| range.last).collect();
-    ends.extend(ranges.iter().filter_map(|(_, range)| range.first.checked_sub(1)));
+/// Splits runs at the boundaries of `ranges`, each of which is a first and a last slot.
+fn split_runs(topology: &mut Topology, ranges: impl Iterator<Item = (u16, u16)>) {
+    let ends = ranges.flat_map(|(first, last)| first.checked_sub(1).into_iter().chain([last]));
+    let mut ends: Vec<u16> = ends.collect();
     ends.sort_unstable();
     ends.dedup();
     let (mut runs, mut first) = (Vec::with_capacity(topology.slots.len() + ends.len()), 0);

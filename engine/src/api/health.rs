@@ -458,7 +458,7 @@ fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
                 range_count += *total;
                 continue;
             }
-            UnreadyReason::Flushing => "a FLUSHALL is still being applied on this node",
+            UnreadyReason::Flushing => "a flush is still being applied on this node",
             UnreadyReason::ClockSkew(reason) => {
                 lines.insert(reason.to_string());
                 continue;

@@ -13,7 +13,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
-use gridkv_cluster::topology::{Change, Epoch, Refusal, Survey};
+use gridkv_cluster::topology::{Change, Epoch, FlushScope, Refusal, Survey};
 use gridkv_cluster::wire::call::{Call, CallReply, ClientCommand};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
@@ -137,11 +137,12 @@ async fn propose_flush(handle: &Handle, database: Option<Database>) -> Result<Ep
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         let now = host.state().time();
-        let version = host.parts().0.core.replication.as_mut()?.next_version(now);
+        let replication = host.parts().0.core.replication.as_mut().ok_or(Error::Closed)?;
+        let version = replication.flush_version(now).map_err(|why| Error::NotApplied { why })?;
         host.propose(|tag| Input::ChangeRequest(tag, Change::flush(version, database)), sender);
-        Some(())
+        Ok::<_, Error>(())
     };
-    handle.caller().on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
+    handle.caller().on_core(CONTROL_CORE, start).await??;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     result.map_err(|failure| match failure {
         Failure::Refused(refusal) => Error::TopologyRefused { refusal },
@@ -171,8 +172,10 @@ pub(crate) async fn clear_cluster(
     let started_at = std::time::Instant::now();
     let epoch = loop {
         match propose_flush(handle, database).await {
-            Err(Error::TopologyRefused { refusal: Refusal::NoMajority | Refusal::Busy })
-                if await_retry(handle, started_at).await && is_wanted() => {}
+            Err(
+                Error::TopologyRefused { refusal: Refusal::NoMajority | Refusal::Busy }
+                | Error::NotApplied { why: OpError::ClocksUnheard },
+            ) if await_retry(handle, started_at).await && is_wanted() => {}
             result => break result?,
         }
     };
@@ -483,7 +486,7 @@ struct PendingSurvey {
 
 /// Makes all cores stop accepting writes and report if they hold any data. If a mailbox is full,
 /// the survey never completes and the proposer retries.
-pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo) {
+pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo, scope: FlushScope) {
     let pending = Arc::new(PendingSurvey {
         remaining_cores: AtomicUsize::new(node.ports.len()),
         is_empty: AtomicBool::new(true),
@@ -494,7 +497,7 @@ pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo) {
         let _ = port.try_post(host::message(move |host| {
             let Core { replication, shards, .. } = &mut host.parts().0.core;
             let Some(replication) = replication else { return };
-            let local = replication.survey(shards);
+            let local = replication.survey(shards, scope);
             pending.is_empty.fetch_and(local.is_empty, Ordering::AcqRel);
             pending.latest.fetch_max(local.latest, Ordering::AcqRel);
             if pending.remaining_cores.fetch_sub(1, Ordering::AcqRel) == 1 {

@@ -330,3 +330,24 @@ def membership_needs_a_credential(cluster, credential):
     for node in intruders:
         expect(node.client("GET", "private") != "v" and node.http("/readyz")[0] != 200, f"{node} was admitted")
     expect(len(nodes[0].client.must("CLUSTER", "NODES").splitlines()) == len(nodes), "the member list has grown")
+
+
+@check(nodes=[3], storage=["file"])
+def wrong_clock_harms_only_its_member(cluster):
+    """Design promise 5, for the requests that change all members, and for their status."""
+    first, second, skewed = cluster.start()
+    library = "#!lua name=it\nredis.register_function('f', function() return {} end)".format
+    first.client.must("SET", "key", 0)
+    skewed.kill()
+    skewed.clock = 3600
+    skewed.start()
+    until(lambda: "ahead" in skewed.http("/readyz")[1], "the member to notice its clock")
+    requests = [["FLUSHDB"], ["FLUSHALL"], ["SELECT", 1], ["FLUSHDB"], ["SET", "key", 1], ["INCR", "n"], ["SAVE"]]
+    skewed.connect().exchange([*requests, ["FUNCTION", "LOAD", library(1)], ["ACL", "SETUSER", "app", "on"]])
+    cluster.cli("snapshot", "skewed", "--cluster", "--admin", f"{skewed.host}:{skewed.port + 1}")
+    for number, node in enumerate([first, second], 2):
+        requests = [["SET", "key", number], ["INCR", "n"], ["FUNCTION", "LOAD", "REPLACE", library(number)]]
+        replies = node.connect().exchange([*requests, ["GET", "key"], ["FCALL", "f", 0]])
+        expect(not any(map(failed, replies)) and replies[-2:] == [str(number), number], f"{node}: {replies}")
+    status, output = cluster.cli("drain", "--admin", f"{first.host}:{first.port + 1}")
+    expect(status != 0 and "clock" in output, f"a sound member can be stopped: {output}")

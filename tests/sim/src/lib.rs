@@ -67,7 +67,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::{Token, TokenKey, probe};
 
 use self::report::Report;
@@ -159,11 +159,16 @@ fn log_path(seed: u64) -> PathBuf {
     target.join("sim").join(format!("{seed:016x}.log"))
 }
 
-/// Secret from which the nodes of a simulated cluster compute tokens.
-const TOKEN_SECRET: [u8; TokenKey::BYTES] = [7; TokenKey::BYTES];
+/// Returns the secret from which the nodes of a simulated cluster compute tokens. With `DATABASE_0=single` in the
+/// environment, all keys are in one slot, and a flush freezes only that.
+fn token_secret() -> [u8; TokenKey::BYTES] {
+    let secret = [7; TokenKey::BYTES];
+    let is_single = std::env::var("DATABASE_0").is_ok_and(|it| it == DatabaseZero::Single.name());
+    if is_single { DatabaseZero::Single.secret(secret) } else { secret }
+}
 
 fn token_key() -> TokenKey {
-    static KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new(TOKEN_SECRET));
+    static KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new(token_secret()));
     KEY.clone()
 }
 

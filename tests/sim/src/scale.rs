@@ -78,7 +78,10 @@ fn balanced_topology(world: &World, count: usize) -> Topology {
         let member = new_member(node, (host.id(node), host.address), host.store_id, 1);
         Member { weight: host.weight, ..member }
     };
-    with_members(Topology::bootstrap(7, super::TOKEN_SECRET, 3, member(0)), (1..count).map(member))
+    with_members(
+        Topology::bootstrap(7, super::token_secret(), 3, member(0)),
+        (1..count).map(member),
+    )
 }
 
 /// Adds members to a topology and completes all migrations.

@@ -102,3 +102,21 @@ fn flushed_node_becomes_the_first_member() {
     cluster.wait_until_ready();
     assert_flushed(&mut cluster.members[0].connect(), &[0]);
 }
+
+/// An election would restart long scripts and transfers.
+#[test]
+#[ignore = "slow"]
+fn flushdb_leaves_other_slots_their_leaders() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut client, mut flusher] = [0, 1].map(|node| cluster.members[node].connect());
+    flusher.cmd_ok("SELECT 1");
+    let mut count_elections = |round: i64| {
+        (0..100).for_each(|it| check_replies(&mut client, &format!("INCR key{it} => {round}")));
+        let members = cluster.members.iter_mut();
+        members.map(|it| it.metric("gridkv_cluster_elections_won_total")).sum::<u64>()
+    };
+    let before = count_elections(1);
+    check_replies(&mut flusher, "INCR n => 1; FLUSHDB; INCR n => 1; FLUSHDB; INCR n => 1");
+    let count = count_elections(2) - before;
+    assert!(before >= 100 && count < 50, "{before} elections, and then {count}");
+}

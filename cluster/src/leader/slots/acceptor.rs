@@ -97,6 +97,7 @@ impl<H: Host> SlotDriver<'_, H> {
         match self.node.replica_state {
             ReplicaState::Frozen | ReplicaState::Verifying => Err(Reason::Frozen),
             ReplicaState::Empty => Err(Reason::Empty),
+            _ if self.node.frozen.contains(self.slot) => Err(Reason::Frozen),
             ReplicaState::Recovering if self.is_shared || !self.host.is_recovered() => {
                 Err(Reason::Recovering)
             }

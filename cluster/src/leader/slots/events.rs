@@ -9,6 +9,7 @@ use super::state::{SlotRequests, SlotState};
 use super::{Host, Request, Sender, SlotDriver, Slots};
 use crate::leader::{Head, Instance, Lease, Message};
 use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View, split_request_id};
+use crate::topology::FlushScope;
 use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
@@ -59,6 +60,8 @@ pub struct Node<'a> {
     pub config: &'a Config,
     /// Determines whether the replicas vote.
     pub replica_state: ReplicaState,
+    /// The slots that do not vote in any case.
+    pub frozen: FlushScope,
     /// True if the node is about to stop, and leaves leadership to others.
     pub is_draining: bool,
     /// When the first cluster state arrived.

@@ -239,9 +239,10 @@ impl<H: Host> SlotDriver<'_, H> {
         self.send(to, id, &response);
     }
 
-    /// Returns true if the slot is in this cohort, and has promised no higher term than that of its base.
+    /// Returns true if the slot is in this cohort, votes, and has promised no higher term than that of its base.
     fn has_promised(&self, shared: Term, Base { slot, counter, .. }: Base) -> bool {
         self.slots.sharing.cohorts.of(slot) == Some(self.slot)
+            && !self.node.frozen.contains(slot)
             && self.slots.head(slot).is_none_or(|it| it.promised <= Term { counter, ..shared })
     }
 

@@ -292,6 +292,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let may_share = is_free
             && !head.is_open()
             && !sharing.is_excluded
+            && !self.node.frozen.contains(slot)
             && leader.term.epoch == shared.epoch
             && matches!(leader.current, Current::All)
             && !leader.lease.is_valid(self.now)

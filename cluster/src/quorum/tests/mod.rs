@@ -46,6 +46,7 @@ fn replica_context(view: &View, replica_state: ReplicaState, wall: WallTime) -> 
     Context {
         view,
         replica_state,
+        frozen: crate::topology::FlushScope::NONE,
         is_recovered: &|_| false,
         slot_status: &|_| SlotStatus::default(),
         wall,

@@ -103,6 +103,7 @@ impl Observed {
                 base: self.stamp(source),
                 ballot: self.ballot(source),
                 must_freeze: source.flag(),
+                spared: 0,
             },
             2 => Request::Accept {
                 update: self.update(source),

@@ -6,7 +6,7 @@ use super::request::Request;
 use super::update::{self, Stamp, Step, TopologyUpdate};
 use super::{ChangeRequest, Consensus, ConsensusOutput, PendingFetch, REQUEST_INTERVAL};
 use crate::model::time::Instant;
-use crate::topology::{Epoch, Topology};
+use crate::topology::{Epoch, FlushScope, Topology};
 
 impl Consensus {
     /// Requests the newer topology from the node that reported it.
@@ -123,7 +123,7 @@ impl Consensus {
         }
         self.proposal = None;
         self.backoff_until = None;
-        self.must_freeze = false;
+        self.must_freeze = FlushScope::NONE;
         self.freeze = None;
         self.listening = None;
         self.persist();

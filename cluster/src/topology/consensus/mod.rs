@@ -27,6 +27,8 @@
 //! flush. A proposer that finds an accepted flush and must complete it freezes the members again.
 //! The member that requested the flush retries until one of its own proposals is chosen.
 //!
+//! The flush of a database that has one slot freezes only that slot: see [`FlushScope`].
+//!
 //! # Joining
 //!
 //! A joining node must not bring data. It first surveys its own store and includes the result in
@@ -76,7 +78,7 @@ use self::joining::{JoinClaim, initial_topology};
 use self::proposal::{Promise, Proposal};
 use self::proposer::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
-use super::{Change, DecodeError, Epoch, Member, Refusal, Survey, Topology};
+use super::{Change, DecodeError, Epoch, FlushScope, Member, Refusal, Survey, Topology};
 use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
@@ -147,9 +149,11 @@ struct ChangeRequest {
     has_sent_accept: bool,
 }
 
-/// A period during which this node accepts no writes.
+/// A period during which this node accepts no writes to some slots.
 #[derive(Clone, Copy, Debug)]
 struct Freeze {
+    /// It only grows.
+    scope: FlushScope,
     /// End of the freeze. It is extended while an accepted flush is undecided.
     expires_at: Instant,
     /// The ballot promised since the freeze began. A flush is accepted only at this ballot.
@@ -190,9 +194,8 @@ pub struct Consensus {
     retry_at: Option<Instant>,
     /// End of the backoff for another member's proposal. Cleared early if a value is learned.
     backoff_until: Option<Instant>,
-    /// True if the next proposal must freeze writes because it completes an accepted flush.
-    must_freeze: bool,
-    /// Set while this node accepts no writes.
+    /// The slots that the next proposal must freeze because it completes an accepted flush.
+    must_freeze: FlushScope,
     freeze: Option<Freeze>,
     has_restarted: bool,
     /// True if this node has left the cluster as requested.
@@ -261,7 +264,7 @@ impl Consensus {
             flushes: Vec::new(),
             retry_at: None,
             backoff_until: None,
-            must_freeze: false,
+            must_freeze: FlushScope::NONE,
             freeze: None,
             has_restarted,
             has_left: false,
@@ -279,9 +282,9 @@ impl Consensus {
         };
         machine.join_at = machine.must_join().then_some(now);
         machine.retry_at = machine.has_accepted().then_some(now);
-        if machine.has_accepted_flush() {
+        if let Some(scope) = machine.accepted_flush() {
             // A flush was in progress when the node stopped. Accept no writes until it is decided.
-            machine.freeze = Some(Freeze { expires_at: now, promised: None });
+            machine.freeze = Some(Freeze { scope, expires_at: now, promised: None });
         }
         Ok(machine)
     }
@@ -301,9 +304,14 @@ impl Consensus {
         self.has_restarted
     }
 
-    /// Returns true while the node must not accept writes.
+    /// Returns true while the node must not accept some writes.
     pub fn is_frozen(&self) -> bool {
         self.freeze.is_some()
+    }
+
+    /// Returns the slots for which it must not.
+    pub fn frozen(&self) -> FlushScope {
+        self.freeze.map_or(FlushScope::NONE, |it| it.scope)
     }
 
     /// Returns true while this node listens for an existing cluster before bootstrapping one.
@@ -377,11 +385,11 @@ impl Consensus {
                 let response = self.on_join(now, member, claim);
                 self.respond(reply_to, response);
             }
-            Request::Prepare { update, base, ballot, must_freeze } => {
+            Request::Prepare { update, base, ballot, must_freeze, spared } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
                     return self.respond(reply_to, response);
                 }
-                self.on_prepare(now, reply_to, ballot, must_freeze);
+                self.on_prepare(now, reply_to, ballot, must_freeze.then_some(FlushScope(!spared)));
             }
             Request::Accept { update, base, ballot, change } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
@@ -417,15 +425,19 @@ impl Consensus {
     }
 
     /// Handles a prepare request whose base is this node's latest topology.
-    fn on_prepare(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, must_freeze: bool) {
+    fn on_prepare(
+        &mut self,
+        now: Instant,
+        reply_to: ReplyTo,
+        ballot: Ballot,
+        scope: Option<FlushScope>,
+    ) {
         if ballot <= self.durable.vote.promised {
             return self.nack(reply_to);
         }
         self.back_off(now, ballot);
-        if !must_freeze {
-            return self.promise(reply_to, ballot, 0);
-        }
-        self.start_freeze(now);
+        let Some(scope) = scope else { return self.promise(reply_to, ballot, 0) };
+        self.start_freeze(now, scope);
         self.pending_prepares.insert(reply_to, (self.stamp, ballot));
         self.outputs.push_back(ConsensusOutput::Survey(reply_to));
         if self.pending_prepares.len() > PREPARE_COUNT_MAX {
@@ -438,8 +450,9 @@ impl Consensus {
     fn on_accept(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, change: &Change) {
         let base = self.durable.current.as_ref().expect("the base is the current topology");
         let applies = matches!(base.apply(change), Ok(Some(_)));
+        let scope = FlushScope::of(change, base);
         let may_vote = if self.is_member(base) {
-            let is_promised = |freeze: Freeze| freeze.promised == Some(ballot);
+            let is_promised = |it: Freeze| it.promised == Some(ballot) && it.scope.covers(scope);
             !change.is_flush() || self.freeze.is_some_and(is_promised)
         } else {
             self.is_empty_joiner()
@@ -448,7 +461,7 @@ impl Consensus {
             return self.nack(reply_to);
         }
         if change.is_flush() {
-            self.start_freeze(now);
+            self.start_freeze(now, scope);
         }
         self.persist();
         self.respond(reply_to, Response::Accepted { voter: self.local.member.id, ballot });
@@ -477,9 +490,10 @@ impl Consensus {
     }
 
     /// Starts or extends the write freeze.
-    fn start_freeze(&mut self, now: Instant) {
-        let promised = self.freeze.and_then(|freeze| freeze.promised);
-        self.freeze = Some(Freeze { expires_at: now + FREEZE_TIME, promised });
+    fn start_freeze(&mut self, now: Instant, scope: FlushScope) {
+        let (scope, promised) =
+            (self.frozen().union(scope), self.freeze.and_then(|it| it.promised));
+        self.freeze = Some(Freeze { scope, expires_at: now + FREEZE_TIME, promised });
     }
 
     /// Resumes accepting writes, which invalidates earlier surveys.
@@ -556,10 +570,10 @@ impl Consensus {
             self.abort_proposal(now, Refusal::NoMajority);
         }
         if self.freeze.is_some_and(|freeze| freeze.expires_at <= now) {
-            if self.has_accepted_flush() {
+            if let Some(scope) = self.accepted_flush() {
                 // The proposer did not complete the flush, so this node takes over.
-                self.start_freeze(now);
-                self.must_freeze = true;
+                self.start_freeze(now, scope);
+                self.must_freeze = self.must_freeze.union(scope);
                 self.retry_at.get_or_insert(now);
             } else {
                 self.thaw();

@@ -20,7 +20,7 @@ use super::update::{Stamp, TopologyUpdate};
 use crate::model::time::Instant;
 use crate::model::{NodeId, Timestamp};
 use crate::topology::replica_set::majority;
-use crate::topology::{Change, Member, Topology};
+use crate::topology::{Change, FlushScope, Member, Topology};
 
 /// The state of a proposal after an event, which determines the caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub(super) enum Progress {
     /// The change is chosen.
     Chosen,
     /// Acceptors have accepted a flush that may have been chosen. Only a proposal that freezes
-    /// writes can complete it.
-    MustFreeze,
+    /// these slots can complete it.
+    MustFreeze(FlushScope),
 }
 
 /// An acceptor's phase 1 reply.
@@ -55,8 +55,8 @@ pub(super) struct ProposalContext {
     /// Number of queued change requests, of which the first is proposed. Without any, the proposal
     /// only completes an accepted change.
     pub(super) queue_len: usize,
-    /// True if members must freeze writes and report their clocks, as a flush requires.
-    pub(super) must_freeze: bool,
+    /// The slots that the members must freeze before they report their clocks, as a flush requires.
+    pub(super) frozen: FlushScope,
 }
 
 /// The proposer's state for one ballot.
@@ -100,11 +100,13 @@ impl Proposal {
 
     /// Returns the request for the current phase, with `update` attached for a lagging receiver.
     pub(super) fn request(&self, update: TopologyUpdate) -> Request {
-        let ProposalContext { base_stamp: base, ballot, must_freeze, .. } = self.context;
+        let ProposalContext { base_stamp: base, ballot, frozen, .. } = self.context;
         if self.is_accepting {
             Request::Accept { update, base, ballot, change: self.change.clone() }
         } else {
-            Request::Prepare { update, base, ballot, must_freeze }
+            let must_freeze = frozen != FlushScope::NONE;
+            let spared = if must_freeze { !frozen.0 } else { 0 };
+            Request::Prepare { update, base, ballot, must_freeze, spared }
         }
     }
 
@@ -150,7 +152,7 @@ impl Proposal {
         self.promises.insert(from, Promise { accepted, ..promise });
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
-        let awaits_member = self.context.must_freeze && !all_promised;
+        let awaits_member = self.awaits_extra_promises() && !all_promised;
         if awaits_member || !is_majority(self.base.voters(), has_promised) {
             return Progress::Pending;
         }
@@ -179,7 +181,7 @@ impl Proposal {
 
     /// Returns true while the proposal waits for more promises than a majority.
     pub(super) fn awaits_extra_promises(&self) -> bool {
-        self.context.must_freeze && !self.is_accepting
+        self.context.frozen != FlushScope::NONE && !self.is_accepting
     }
 
     /// Selects the value for phase 2 from the promises.
@@ -187,8 +189,9 @@ impl Proposal {
         let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
         let highest = accepted.max_by_key(|(ballot, _)| *ballot);
         if let Some((_, highest)) = highest.filter(|(_, highest)| self.may_be_chosen(highest)) {
-            if highest.is_flush() && !self.context.must_freeze {
-                return Progress::MustFreeze;
+            let scope = FlushScope::of(highest, &self.base);
+            if !self.context.frozen.covers(scope) {
+                return Progress::MustFreeze(scope);
             }
             let highest = highest.clone();
             self.is_own_request = false;
@@ -259,8 +262,8 @@ mod tests {
     }
 
     fn proposal(base: &Topology, change: &Change) -> Proposal {
-        let must_freeze = change.is_flush();
-        let context = ProposalContext { queue_len: 1, must_freeze, ..ProposalContext::default() };
+        let frozen = FlushScope::of(change, base);
+        let context = ProposalContext { queue_len: 1, frozen, ..ProposalContext::default() };
         Proposal::new(base.clone(), change.clone(), base.with(change), context)
     }
 
@@ -327,17 +330,19 @@ mod tests {
     fn flush_proceeds_only_while_members_are_frozen() {
         let base = topology(3, 3);
         let found = Change::Flush { timestamp: 7, node: 1 };
-        for must_freeze in [false, true] {
+        for frozen in [FlushScope::NONE, FlushScope(2), FlushScope::ALL] {
             let mut proposal = proposal(&base, &Change::Join(member(4)));
-            proposal.context.must_freeze = must_freeze;
+            proposal.context.frozen = frozen;
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found.clone()));
             proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
             let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
-            if must_freeze {
+            if frozen == FlushScope::ALL {
                 assert_eq!((progress, proposal.on_promise_timeout()), (Pending, Promised));
                 assert_eq!(proposal.change, found);
             } else {
-                assert_eq!(progress, MustFreeze);
+                let progress =
+                    if progress == Pending { proposal.on_promise_timeout() } else { progress };
+                assert_eq!(progress, MustFreeze(FlushScope::ALL));
             }
         }
     }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::model::time::Instant;
 use crate::model::{MemberId, NodeId, Timestamp};
-use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
+use crate::topology::{Change, EPOCH_MAX, Epoch, FlushScope, Refusal, Topology};
 
 /// Range of the random delay between an aborted proposal and the next one.
 const RETRY_DELAY_MS: Range<u64> = 20..200;
@@ -96,7 +96,7 @@ impl Consensus {
             deadline: now + PROPOSAL_TIMEOUT,
             drift_max: self.local.drift_max,
             queue_len: self.queue.len(),
-            must_freeze: self.must_freeze || change.is_flush(),
+            frozen: self.must_freeze.union(FlushScope::of(&change, &base)),
         };
         let proposal = Proposal::new(base, change, value, context);
         self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
@@ -218,8 +218,8 @@ impl Consensus {
                 self.record_accept_sent();
                 self.send_to_targets();
             }
-            Progress::MustFreeze => {
-                self.must_freeze = true;
+            Progress::MustFreeze(scope) => {
+                self.must_freeze = self.must_freeze.union(scope);
                 self.abort_proposal(now, Refusal::Busy);
             }
             Progress::Chosen => {
@@ -317,9 +317,10 @@ impl Consensus {
         }
     }
 
-    /// Returns true if this node has accepted a flush that is not known to be chosen.
-    pub(super) fn has_accepted_flush(&self) -> bool {
-        self.durable.vote.accepted.as_ref().is_some_and(|(_, change)| change.is_flush())
+    /// Returns the scope of the flush that this node has accepted, unless that is known to be chosen.
+    pub(super) fn accepted_flush(&self) -> Option<FlushScope> {
+        let (_, change) = self.durable.vote.accepted.as_ref().filter(|it| it.1.is_flush())?;
+        Some(self.current().map_or(FlushScope::ALL, |base| FlushScope::of(change, base)))
     }
 
     /// Returns true if this node has accepted a change that is not known to be chosen.

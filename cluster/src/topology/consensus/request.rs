@@ -24,6 +24,9 @@ pub enum Request {
         ballot: Ballot,
         /// If true, freeze writes and report the clocks, in preparation for a flush.
         must_freeze: bool,
+        /// The complement of the [`FlushScope`](crate::topology::FlushScope) to freeze. In protocol 26, this
+        /// is zeroed padding.
+        spared: u16,
     },
     /// Phase 2a: accept a change for the epoch after `base`.
     Accept {

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Flushes;
+use gridkv_cluster::topology::consensus::FREEZE_TIME;
+use gridkv_cluster::topology::{FlushScope, Flushes, Survey};
 use gridkv_cluster::{Instant, Now, Version};
 
 use super::Replication;
@@ -28,11 +30,20 @@ pub(super) struct FlushProgress {
     wait: Option<ShardTicket>,
     /// When to retry after a disk was full.
     retry_at: Option<Instant>,
+    /// The start of the vote, or of the removal, for which the core was last paused.
+    paused_at: Instant,
+    /// True if the last cluster state froze all slots.
+    was_frozen: bool,
 }
 
 impl FlushProgress {
     pub(super) fn is_done(&self) -> bool {
         self.completed >= self.latest
+    }
+
+    /// Returns true if the core, given that it is paused, has been so for longer than a flush usually takes.
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        now >= self.paused_at + FREEZE_TIME
     }
 
     pub(super) const fn next_deadline(&self) -> Option<Instant> {
@@ -45,9 +56,51 @@ impl FlushProgress {
 }
 
 impl Replication {
+    /// Returns the version for a flush that this node requests.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the clock is known to be right. All members must issue later versions, so a cutoff in the
+    /// future would stop their writes until then.
+    pub fn flush_version(&mut self, now: Now) -> Result<Version, OpError> {
+        let error = self.coordinator.clock_error(now);
+        // The previous flush may have advanced the versions.
+        match error.filter(|it| *it != OpError::VersionsAhead) {
+            Some(error) => Err(error),
+            None => Ok(self.next_version(now)),
+        }
+    }
+
+    /// Freezes these slots until the next cluster state. Returns whether the shards are empty, and a
+    /// clock reading later than all their records.
+    pub fn survey(&mut self, shards: &Shards, scope: FlushScope) -> Survey {
+        if let Some(state) = &mut self.state {
+            state.frozen = state.frozen.union(scope);
+            if scope == FlushScope::ALL && state.replica_state == ReplicaState::Serving {
+                state.replica_state = ReplicaState::Frozen;
+            }
+        }
+        // A recovering node does not know which records it held.
+        let is_empty = !self.is_recovering()
+            && self.pending_records().next().is_none()
+            && shards.iter().all(|shard| shard.is_empty());
+        Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
+    }
+
+    /// Returns the slots that are frozen for the vote on a flush.
+    #[inline]
+    pub(super) fn frozen(&self) -> FlushScope {
+        self.state.as_ref().map_or(FlushScope::NONE, |it| it.frozen)
+    }
+
     /// Applies the flushes of the current topology. A flush that is waiting for the log adopts them.
     pub(super) fn start_flush(&mut self, now: Now, shards: &mut Shards) {
-        let Some(ClusterState { topology, .. }) = &self.state else { return };
+        let Some(ClusterState { topology, replica_state, .. }) = &self.state else { return };
+        let was_frozen =
+            std::mem::replace(&mut self.flush.was_frozen, *replica_state == ReplicaState::Frozen);
+        if !was_frozen && self.flush.is_done() {
+            self.flush.paused_at = now.at;
+        }
         if topology.flushes.latest() >= self.flush.latest {
             self.flush.target = topology.flushes.clone();
             self.flush.horizon = topology.gc.horizon();

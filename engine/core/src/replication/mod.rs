@@ -68,7 +68,6 @@ use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
 };
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Survey;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
@@ -352,7 +351,7 @@ impl Replication {
     /// Returns true if this core can list its keys. With a wrong clock, it would omit keys that have not
     /// expired, or list some that have.
     pub fn can_scan(&self, now: Now) -> bool {
-        self.replica_state() == ReplicaState::Serving && self.coordinator.skew_error(now).is_none()
+        self.replica_state() == ReplicaState::Serving && !self.has_wrong_clock(now)
     }
 
     /// Traces one in `one_in` keys. 0 disables tracing.
@@ -365,21 +364,6 @@ impl Replication {
     pub(crate) fn enqueue(&mut self, queued: QueuedRequest) {
         self.uncounted.admitted_bytes += queued.request.memory_bytes();
         self.queued.push_back(queued);
-    }
-
-    /// Freezes writes until the next cluster state. Returns whether the shards are empty, and a
-    /// clock reading later than all their records.
-    pub fn survey(&mut self, shards: &Shards) -> Survey {
-        if let Some(state) = &mut self.state
-            && state.replica_state == ReplicaState::Serving
-        {
-            state.replica_state = ReplicaState::Frozen;
-        }
-        // A recovering node does not know which records it held.
-        let is_empty = !self.is_recovering()
-            && self.pending_records().next().is_none()
-            && shards.iter().all(|shard| shard.is_empty());
-        Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
     }
 
     /// Sets whether the node is about to stop, in which case it leaves the leadership of slots to others.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::{OpError, ReplicaState};
+use gridkv_cluster::topology::FlushScope;
 use gridkv_cluster::{NodeId, Now, Token};
 use gridkv_storage::shared::ReadGate;
 
@@ -46,13 +47,15 @@ impl Replication {
             let (complete_count, count) = self.recovery_progress();
             reasons.push(UnreadyReason::Recovering(count - complete_count, count));
         }
+        // A flush pauses all members at once, so a load balancer would close every connection.
+        let is_overdue = self.flush.is_overdue(now.at);
         match self.watermarks.effective_state(state.replica_state) {
             ReplicaState::Serving | ReplicaState::Recovering => {}
-            ReplicaState::Frozen => reasons.push(UnreadyReason::Frozen),
+            ReplicaState::Frozen => reasons.extend(is_overdue.then_some(UnreadyReason::Frozen)),
             ReplicaState::Verifying => reasons.push(UnreadyReason::Verifying),
             ReplicaState::Empty => reasons.push(UnreadyReason::Empty),
         }
-        if !self.flush.is_done() {
+        if is_overdue && !self.flush.is_done() {
             reasons.push(UnreadyReason::Flushing);
         }
         reasons.extend(self.coordinator.clock_error(now).map(UnreadyReason::ClockSkew));
@@ -69,6 +72,11 @@ impl Replication {
             reasons.push(UnreadyReason::NoQuorum(unserved));
         }
         reasons
+    }
+
+    /// Returns true if this node's clock differs from most others by more than the allowed drift.
+    pub fn has_wrong_clock(&self, now: Now) -> bool {
+        self.coordinator.skew_error(now).is_some()
     }
 
     /// Returns true if other nodes may not know yet that this node has started. If another node
@@ -134,6 +142,7 @@ impl Replication {
     pub(super) fn update_direct_reads(&mut self, now: Now, shards: &Shards) {
         let is_allowed = shards.iter().next().is_some_and(Shard::is_shared)
             && self.replica_state() == ReplicaState::Serving
+            && self.frozen() == FlushScope::NONE
             && self.coordinator.clock_error(now).is_none();
         let Some(view) = self.coordinator.view().filter(|view| is_allowed && view.serves_reads)
         else {

@@ -30,6 +30,7 @@ impl Replication {
         Context {
             view,
             replica_state,
+            frozen: self.frozen(),
             is_recovered,
             slot_status,
             wall,

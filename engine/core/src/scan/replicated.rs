@@ -365,6 +365,7 @@ mod tests {
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),
             replica_state: ReplicaState::Serving,
+            frozen: gridkv_cluster::topology::FlushScope::NONE,
             has_restarted: false,
         }
     }

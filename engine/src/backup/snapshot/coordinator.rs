@@ -192,6 +192,22 @@ impl Coordinator {
         Ok(Some(ClusterPart { member, members, slots, quorum, is_cluster_wide, cleared, flushed }))
     }
 
+    /// Fails if the cut would come from a wrong clock. Later versions must exceed the cut, so one in the future would
+    /// stop this member's writes until then.
+    fn check_clocks(&self) -> Result<(), SnapshotError> {
+        let is_wrong = |state: &mut CoreState| {
+            state.core.replication.as_ref().is_some_and(|it| it.has_wrong_clock(state.time()))
+        };
+        let drift_max = self.caller.node().config.cluster.clock_drift_max;
+        let is_far_ahead = |it: ClusterCut| it.cut.wall() > wall_time() + drift_max + CUT_WAIT_MAX;
+        if block_on(self.caller.on_all_cores(is_wrong))?.contains(&true)
+            || self.cluster_cut.is_some_and(is_far_ahead)
+        {
+            return Err(SnapshotError::ClocksApart);
+        }
+        Ok(())
+    }
+
     /// Waits, for a bounded time, until the wall clock has passed the cut.
     fn wait_for_cut(&self, cut: Timestamp) {
         let (wait_until, timeout) = if self.cluster_cut.is_some() {
@@ -230,6 +246,7 @@ impl Coordinator {
             // The logs depend on reusing their files, which a snapshot would prevent.
             return Err(Error::DiskFull.into());
         }
+        self.check_clocks()?;
         let mut pins = PinGuard { caller: &self.caller, cores: Vec::new() };
         let announce = |cut| {
             let announce = move |state: &mut CoreState| {

@@ -128,6 +128,9 @@ pub enum SnapshotError {
     /// the cut.
     #[error("this node's clock is too far ahead of the other nodes' clocks")]
     ClockAhead,
+    /// The clock of this member, or of the one that has requested the snapshot, is wrong.
+    #[error("the clocks of the members are too far apart: synchronize them")]
+    ClocksApart,
     /// The snapshot is part of a cluster-wide snapshot, but this node's replicas are out of date.
     #[error("this node is still catching up with the others: try again when it is ready")]
     Recovering,

@@ -255,7 +255,9 @@ impl Control {
                     let Some(link) = self.reply_links.remove(&reply_to) else { continue };
                     context.links.send_frame(link, Kind::ConsensusReply, response.encode());
                 }
-                MemberOutput::Survey(reply_to) => survey_cores(context.node, reply_to),
+                MemberOutput::Survey(reply_to, scope) => {
+                    survey_cores(context.node, reply_to, scope)
+                }
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {
                     if let Some(sender) = self.proposals.remove(&tag) {

@@ -68,6 +68,7 @@ fn leaders(topology: &Arc<Topology>, local: u16, reachable: &[u16]) -> Leaders {
         stopping: BTreeSet::new(),
         has_restarted: false,
         replica_state: ReplicaState::Serving,
+        frozen: gridkv_cluster::topology::FlushScope::NONE,
     };
     Leaders::new(&cluster_state, reachable.iter().copied().map(NodeId).collect())
 }

@@ -34,6 +34,7 @@ fn context(view: &View) -> Context<'_> {
         reply_bytes_max: quorum::REPLY_BYTES_MAX,
         view,
         replica_state: ReplicaState::Serving,
+        frozen: gridkv_cluster::topology::FlushScope::NONE,
         is_recovered: &|_| false,
         slot_status: &|_| quorum::SlotStatus::default(),
         wall: START,

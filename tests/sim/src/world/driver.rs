@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::quorum::{Config, Level, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Survey;
+use gridkv_cluster::topology::{FlushScope, Survey};
 use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::account::working_memory::WorkingMemory;
 use gridkv_core::clock::ManualClock;
@@ -363,8 +363,8 @@ impl Core {
 
     /// Blocks writes until the next cluster state arrives. Returns whether any records exist, and
     /// the latest timestamp.
-    pub(crate) fn survey(&mut self) -> Survey {
-        self.with_replication(|it, shards| it.survey(shards))
+    pub(crate) fn survey(&mut self, scope: FlushScope) -> Survey {
+        self.with_replication(|it, shards| it.survey(shards, scope))
     }
 
     /// Runs one event loop iteration, including the stores' work. Call it after all other events.

@@ -132,7 +132,7 @@ impl World {
             bootstrap: if is_first { BootstrapMode::AfterListening } else { BootstrapMode::Never },
             replica_count: options.replica_count,
             acks_min: 0,
-            token_secret: crate::TOKEN_SECRET,
+            token_secret: crate::token_secret(),
             replaces: host.replaces.clone(),
             drift_max: options.drift_max,
         };

@@ -7,10 +7,10 @@ use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::ReplyTo;
 use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
+use gridkv_cluster::topology::{FlushScope, Survey};
 use gridkv_core::machine::core_forwarding::Mail;
 
 use crate::world::driver::Call;
@@ -29,7 +29,7 @@ pub(crate) enum Envelope {
     /// The current cluster state.
     State(Box<ClusterState>),
     /// Stop accepting writes and report whether the core has data. Carries the survey's ID.
-    Survey(usize),
+    Survey(usize, FlushScope),
     /// All cores have replied to a survey. Sent to the core that runs the membership protocol.
     SurveyResult(ReplyTo, Survey),
     /// An update from a core. Sent to the core that runs the membership protocol.

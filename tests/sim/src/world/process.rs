@@ -348,12 +348,12 @@ impl Process {
                     let to = self.requesters.remove(&reply_to).expect("a request has one response");
                     Effect::Response { to, bytes: response.encode() }
                 }
-                MemberOutput::Survey(reply_to) => {
+                MemberOutput::Survey(reply_to, scope) => {
                     let number = self.surveys.len();
                     let survey = Survey { is_empty: true, latest: 0 };
                     let pending = self.cores.len();
                     self.surveys.push(PendingSurvey { reply_to, pending, survey });
-                    self.post_to_all(now, &|| Envelope::Survey(number));
+                    self.post_to_all(now, &|| Envelope::Survey(number, scope));
                     continue;
                 }
                 MemberOutput::State(state) => {
@@ -546,8 +546,8 @@ impl Process {
                     self.core_mut(core).call(tag, &key, call, level);
                 }
             }
-            Envelope::Survey(number) => {
-                let local = self.core_mut(core).survey();
+            Envelope::Survey(number, scope) => {
+                let local = self.core_mut(core).survey(scope);
                 let PendingSurvey { reply_to, pending, survey } = &mut self.surveys[number];
                 *pending -= 1;
                 survey.is_empty &= local.is_empty;

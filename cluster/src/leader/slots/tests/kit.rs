@@ -145,6 +145,7 @@ impl Trio {
             coordinator,
             config: &self.config,
             replica_state: *replica_state,
+            frozen: crate::topology::FlushScope::NONE,
             is_draining: false,
             started_at: None,
             resumed_at: Instant::ZERO,

@@ -123,11 +123,19 @@ impl Replication {
     #[inline]
     fn handle_slot(&mut self, now: Now, shards: &mut Shards, slot: Instance, event: Event<'_>) {
         let Self { is_draining, started_at, resumed_at, allows_direct_reads, .. } = *self;
-        let replica_state = self.replica_state();
+        let (replica_state, frozen) = (self.replica_state(), self.frozen());
         let Self {
             coordinator, config, hosts: state, anti_entropy, sync_log, traces, lookups, ..
         } = self;
-        let node = Node { coordinator, config, replica_state, is_draining, started_at, resumed_at };
+        let node = Node {
+            coordinator,
+            config,
+            replica_state,
+            frozen,
+            is_draining,
+            started_at,
+            resumed_at,
+        };
         let mut host = SlotHost {
             now: now.at,
             slot: slot.slot,

@@ -72,6 +72,7 @@ fn cluster_state() -> ClusterState {
         suspected: BTreeSet::new(),
         stopping: BTreeSet::new(),
         replica_state: ReplicaState::Serving,
+        frozen: gridkv_cluster::topology::FlushScope::NONE,
         has_restarted: false,
         is_collecting: false,
         placement: Arc::new(Placement::new(&topology)),
@@ -317,7 +318,9 @@ fn frozen_replica_serves_no_other_thread() {
     for is_serving in [true, false] {
         trio.advance(1);
         assert_eq!(trio.cores[0].replication.as_ref().unwrap().serves_locally(token), is_serving);
-        trio.cores[0].with_replication(|it, shards| it.survey(shards));
+        trio.cores[0].with_replication(|it, shards| {
+            it.survey(shards, gridkv_cluster::topology::FlushScope::ALL)
+        });
     }
 }
 

@@ -31,7 +31,7 @@ use crate::world::effect::Completion;
 use crate::world::network::{REPLIES, REQUESTS, first_address, new_member};
 use crate::world::stream::stream;
 use crate::world::{store, trace};
-use crate::{TOKEN_SECRET, eprint_line, scale};
+use crate::{eprint_line, scale, token_secret};
 
 /// Small, because a node issues no versions for twice this time after a restart.
 const DRIFT_MAX: Duration = Duration::from_millis(40);
@@ -113,7 +113,7 @@ impl Cluster {
             sync_log_bytes: 64 << 10,
             ..Options::fault_free(seed, count + 1)
         };
-        let first = Topology::bootstrap(7, TOKEN_SECRET, count as u8, member(0, 1));
+        let first = Topology::bootstrap(7, token_secret(), count as u8, member(0, 1));
         let mut cluster = Self {
             now: Instant::ZERO + Duration::from_secs(1),
             workload,
@@ -369,6 +369,7 @@ impl Cluster {
             alive: topology.members.iter().map(Member::node).collect(),
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),
+            frozen: gridkv_cluster::topology::FlushScope::NONE,
             replica_state: if is_recovering {
                 ReplicaState::Recovering
             } else {
