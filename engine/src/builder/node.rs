@@ -1,7 +1,6 @@
 //! The methods of [`Builder`] and [`Engine`] that require the feature `node`.
 
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_net::transport::Transport;
@@ -108,6 +107,6 @@ impl Engine {
     /// stay in it. The engine keeps running until its owner stops it.
     #[must_use]
     pub fn shutdown_requested(&self) -> bool {
-        self.threads.node.shutdown_requested.load(Ordering::Acquire)
+        self.threads.node.should_stop()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use gridkv_core::pubsub::gaps::GapDetector;
 
@@ -11,6 +12,10 @@ use super::status::events::EventLog;
 use super::status::reports::Reports;
 use crate::runtime::node::Node;
 use crate::runtime::state::CoreState;
+
+/// How long a node that has left waits for a request of its status, and then for the next one of `gridkv leave`.
+const DEPARTURE_WAIT: Duration = Duration::from_secs(5);
+const DEPARTURE_REPLY_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Returns the node's identity and transport; `None` outside a cluster.
@@ -40,6 +45,33 @@ impl Node {
 
     pub(crate) fn request_shutdown(&self) {
         self.shutdown_requested.store(true, Ordering::Release);
+    }
+
+    fn lingers_until(&self) -> Option<MutexGuard<'_, Option<Instant>>> {
+        Some(self.cluster_node()?.lingers_until.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Requests shutdown because the node has left its cluster. `gridkv leave` must learn of that first, because a
+    /// crash would close the admin port too.
+    pub(crate) fn on_left(&self) {
+        let wait = self.config.admin.map_or(Duration::ZERO, |_| DEPARTURE_WAIT);
+        if let Some(mut until) = self.lingers_until() {
+            until.get_or_insert(Instant::now() + wait);
+        }
+        self.request_shutdown();
+    }
+
+    /// Returns true if the node has left its cluster, and then lets it stop soon.
+    pub(crate) fn report_departure(&self) -> bool {
+        let Some(mut until) = self.lingers_until() else { return false };
+        *until = until.map(|at| at.min(Instant::now() + DEPARTURE_REPLY_TIME));
+        until.is_some()
+    }
+
+    /// Returns true if shutdown has been requested, and need not wait for [`Self::report_departure`].
+    pub(crate) fn should_stop(&self) -> bool {
+        self.shutdown_requested.load(Ordering::Acquire)
+            && self.lingers_until().and_then(|it| *it).is_none_or(|at| at <= Instant::now())
     }
 
     /// Requests shutdown because another process has this node's identity.

@@ -64,6 +64,8 @@ pub(crate) struct ClusterNode {
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
     has_conflict: AtomicBool,
+    /// Set once the node has left the cluster. It should keep running until then.
+    pub(super) lingers_until: Mutex<Option<std::time::Instant>>,
     /// True if another member is reachable and must be notified when this node stops.
     has_live_peers: AtomicBool,
     /// The ID of the node's store. It changes with each data loss, and the losses are counted in
@@ -121,6 +123,7 @@ impl ClusterNode {
             directory: path.to_owned(),
             datagrams: Mutex::new(Some(datagrams)),
             has_conflict: AtomicBool::new(false),
+            lingers_until: Mutex::default(),
             has_live_peers: AtomicBool::new(false),
             store_id: AtomicU64::new(store),
         };

@@ -287,7 +287,7 @@ impl Control {
                     tracing::info!(
                         "this node has left the cluster; its data has migrated to other members"
                     );
-                    context.node.request_shutdown();
+                    context.node.on_left();
                 }
                 MemberOutput::Conflict(address) => {
                     tracing::error!(

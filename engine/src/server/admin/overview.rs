@@ -19,6 +19,8 @@ pub(crate) struct Overview {
     verdict: &'static str,
     /// The reasons for a verdict other than `ok`.
     reasons: Vec<String>,
+    /// True if the node has left its cluster, and is about to exit.
+    has_left: bool,
     version: &'static str,
     uptime_seconds: u64,
     storage: String,
@@ -111,6 +113,7 @@ impl Overview {
             cluster_totals,
             events: node.events().recent(),
             usage: UsageStatus::collect(handle, &status).await?,
+            has_left: node.report_departure(),
             status,
         })
     }

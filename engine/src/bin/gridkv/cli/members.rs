@@ -183,16 +183,17 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
     }
 }
 
-/// Prints the migration progress of a leaving node until it exits. Fails if the node may still be
-/// running but has not reported its status for `timeout`.
+/// Prints the migration progress of a leaving node until it exits. Fails if it exits without having left, or
+/// has not reported its status for `timeout`.
 fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
-    let mut last_printed = None;
+    let (mut last_printed, mut has_left) = (None, false);
     let mut responded_at = Instant::now();
     loop {
         match admin::get(address, "/status") {
             Ok(text) => {
                 responded_at = Instant::now();
                 let status: Value = serde_json::from_str(&text).unwrap_or_default();
+                has_left |= status["has_left"] == true;
                 let moving = status["migrating_slots"].as_u64().unwrap_or_default();
                 if last_printed.replace(moving) != Some(moving) && moving > 0 {
                     print_line(&format!("{moving} slots are migrating"));
@@ -206,8 +207,10 @@ fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    // A crash also closes the port.
-    print_line("the node has exited; confirm its departure with `gridkv status` on another member");
+    if !has_left {
+        return Err("the node has exited without confirming that it has left; run `gridkv status` on another member".to_owned());
+    }
+    print_line("the node has left the cluster, and has exited");
     Ok(())
 }
 
@@ -216,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leave_succeeds_only_after_the_port_closes() {
+    fn leave_fails_without_a_confirmation() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("ops@{}", listener.local_addr().unwrap());
         std::thread::scope(|scope| {
@@ -224,6 +227,6 @@ mod tests {
             assert!(wait_until_exited(&address, Duration::ZERO).is_err());
         });
         drop(listener);
-        assert_eq!(wait_until_exited(&address, Duration::ZERO), Ok(()));
+        assert!(wait_until_exited(&address, Duration::ZERO).unwrap_err().contains("has exited"));
     }
 }
