@@ -17,14 +17,20 @@ pub enum DescriptorUse {
 }
 
 impl DescriptorUse {
-    /// Returns true if the newly opened `descriptor` is in the reserve for other uses. Makes one system call.
+    /// Returns the number of descriptors outside the reserve for other uses. Makes one system call.
     #[must_use]
-    pub fn is_in_reserve(self, descriptor: BorrowedFd<'_>) -> bool {
+    pub fn count_max(self) -> u64 {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let reserve = match self {
             Self::Client => (limit / 4).min(1_024),
             Self::LogFile => (limit / 8).min(64),
         };
-        u64::from(descriptor.as_raw_fd().unsigned_abs()) >= limit - reserve
+        limit - reserve
+    }
+
+    /// Returns true if the newly opened `descriptor` is in that reserve. Makes one system call.
+    #[must_use]
+    pub fn is_in_reserve(self, descriptor: BorrowedFd<'_>) -> bool {
+        u64::from(descriptor.as_raw_fd().unsigned_abs()) >= self.count_max()
     }
 }

@@ -317,6 +317,36 @@ fn clients_and_logs_leave_each_other_descriptors() {
     assert_eq!(program.connect().cmd("DEL first"), Value::Integer(1));
 }
 
+#[test]
+#[ignore = "needs util-linux"]
+fn unauthenticated_clients_leave_descriptors() {
+    let (_root, data) = temp_path("data");
+    let mut command = std::process::Command::new("prlimit");
+    command.arg("--nofile=256:256").arg(path());
+    let options = [
+        "--data",
+        utf8(&data),
+        "--cores",
+        "1",
+        "--segment",
+        "1MiB",
+        "--storage",
+        "file",
+        "--password",
+        "pw",
+    ];
+    let (program, value) = (ServerProcess::spawn(command, &options), "v".repeat(200_000));
+    let _idle: Vec<_> = (0..300).map(|_| program.connect()).collect();
+    let mut writer = program.connect();
+    // Those that were evicted may not be closed yet.
+    wait_for("a client is admitted", || {
+        writer = program.connect();
+        let _ = writer.stream().write_all(b"AUTH pw\r\n");
+        writer.try_reply_bytes().is_ok_and(|it| it == b"+OK\r\n")
+    });
+    (0..40).for_each(|key| writer.call_ok(&["SET", &key.to_string(), &value]));
+}
+
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 #[ignore = "needs util-linux"]

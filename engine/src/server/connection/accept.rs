@@ -141,9 +141,11 @@ fn core_for_new_client(
     // A stopped core has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
     let total: usize = running.clone().map(|core| loads[core].client_count()).sum();
-    let lacks_descriptors =
-        total >= CLIENT_COUNT_MIN && DescriptorUse::Client.is_in_reserve(socket);
-    if total < state.settings.max_clients && !lacks_descriptors {
+    // An eviction would not help: this socket would stay in the reserve, and the next one take the freed descriptor.
+    if total >= CLIENT_COUNT_MIN && DescriptorUse::Client.is_in_reserve(socket) {
+        return None;
+    }
+    if total < state.settings.max_clients {
         // On a tie, prefer this core, which saves a message.
         let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
         let is_in_group = |core: &usize| core_port.is_none_or(|port| port.cores.contains(core));

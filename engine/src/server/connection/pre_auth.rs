@@ -1,7 +1,7 @@
 //! Handles [unauthenticated connections](crate::runtime::sockets::pre_auth): clients that have not
 //! logged in to a node that requires a password.
 //!
-//! - They may use half of the client connections (`max_clients`). When the node is at
+//! - They may use half of the client connections (`max_clients`), or of their file descriptors. When the node is at
 //!   `max_clients`, a new connection evicts an unauthenticated one.
 //! - They must authenticate within [`HANDSHAKE_TIMEOUT`].
 //! - Their incomplete requests share one size limit, separate from the limit for authenticated
@@ -16,6 +16,7 @@ use std::time::Instant;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::session::Input;
 use gridkv_net::ring::ConnectionId;
+use gridkv_storage::disk::DescriptorUse;
 
 use super::tls::HANDSHAKE_TIMEOUT;
 use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
@@ -65,7 +66,8 @@ impl Server {
     /// `max_clients`.
     pub(super) fn evict_pre_auth(&mut self, state: &ServerState) {
         let (ports, max_clients) = (&state.node.ports, state.settings.max_clients);
-        let count_max = (max_clients / 2 / ports.len()).max(1);
+        let descriptor_count = DescriptorUse::Client.count_max().try_into().unwrap_or(usize::MAX);
+        let count_max = (max_clients.min(descriptor_count) / 2 / ports.len()).max(1);
         self.unauthenticated.limits.count_max = count_max;
         self.unauthenticated.limits.count_per_address = count_max;
         let count: usize = state.shared.loads.iter().map(CoreLoad::client_count).sum();
