@@ -168,6 +168,15 @@ fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
     {
         return Some(error.to_string());
     }
+    // The next start would refuse these settings, or change them.
+    let mut restarted = requested.clone();
+    match restarted.set_retention(initial.retention) {
+        Err(error) => return Some(error.to_string()),
+        Ok(()) if restarted.eviction != requested.eviction => {
+            return Some("a cache must evict".to_owned());
+        }
+        Ok(()) => {}
+    }
     if requested.cluster.has_read_leases
         && requested.cluster.request_timeout <= requested.cluster.clock_drift_max
     {
@@ -211,6 +220,23 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cache_keeps_its_limit_and_a_policy() {
+        let engine = Engine::builder()
+            .cores(1)
+            .storage("cache")
+            .set("max_memory", "8MiB")
+            .unwrap()
+            .open()
+            .unwrap();
+        let set = |name, value: &str| {
+            engine.handle().reconfigure_blocking(&vec![(name, value.to_owned())])
+        };
+        assert!(set("max_memory", "0").is_err() && set("eviction", "noeviction").is_err());
+        assert_eq!((set("max_memory", "9MiB"), set("eviction", "lru")), (Ok(()), Ok(())));
+        engine.shutdown().unwrap();
+    }
 
     #[test]
     fn reload_applies_the_changeable_options() {
