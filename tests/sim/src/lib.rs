@@ -159,10 +159,13 @@ fn log_path(seed: u64) -> PathBuf {
     target.join("sim").join(format!("{seed:016x}.log"))
 }
 
-/// Returns the secret from which the nodes of a simulated cluster compute tokens. With `DATABASE_0=single` in the
-/// environment, all keys are in one slot, and a flush freezes only that.
+/// Returns the secret from which the nodes of a simulated cluster compute tokens.
 fn token_secret() -> [u8; TokenKey::BYTES] {
-    let secret = [7; TokenKey::BYTES];
+    with_placement([7; TokenKey::BYTES])
+}
+
+/// With `DATABASE_0=single` in the environment, all keys are in one slot, and a flush freezes only that.
+fn with_placement(secret: [u8; TokenKey::BYTES]) -> [u8; TokenKey::BYTES] {
     let is_single = std::env::var("DATABASE_0").is_ok_and(|it| it == DatabaseZero::Single.name());
     if is_single { DatabaseZero::Single.secret(secret) } else { secret }
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::message::PeerRequestKind;
 
@@ -18,8 +19,11 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
     let kind = match (operation.kind, &operation.outcome) {
         (OpKind::Read, OpOutcome::Found(_)) => PeerRequestKind::Read,
         // A write that has already expired when it starts is a delete, which goes through
-        // consensus.
-        (OpKind::Write, OpOutcome::Acknowledged(_)) if operation.expires_at.is_none() => {
+        // consensus. So does every write to a database with one slot.
+        (OpKind::Write, OpOutcome::Acknowledged(_))
+            if operation.expires_at.is_none()
+                && crate::token_key().database_zero() == DatabaseZero::Sharded =>
+        {
             PeerRequestKind::Write
         }
         _ => return,

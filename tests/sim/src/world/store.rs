@@ -42,7 +42,11 @@ pub(crate) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions
 
 pub(crate) fn options(Shard { index, count, has_local_key }: Shard, seed: u64) -> Options {
     Options {
-        token_key: if has_local_key { TokenKey::new(LOCAL_SECRET) } else { crate::token_key() },
+        token_key: if has_local_key {
+            TokenKey::new(crate::with_placement(LOCAL_SECRET))
+        } else {
+            crate::token_key()
+        },
         range: ShardRange::new(index, count),
         disk: None,
         memory_bytes_max: None,
