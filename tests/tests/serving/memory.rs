@@ -3,7 +3,8 @@
 use std::assert_matches;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, flatten, ok, variadic};
+use gridkv_tests::client::{Client, encode_line, flatten, items, numbered_keys, ok, variadic};
+use gridkv_tests::data::temp_path;
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
@@ -239,4 +240,50 @@ fn write_without_an_effect_counts_as_an_access() {
         let replies = client.pipeline(requests.map(|it| it.replace('#', &number.to_string())));
         assert_ne!(replies[1], replies[5], "{write}");
     }
+}
+
+/// The cores learn of a limit one after another, and a transaction collects no votes without one.
+#[test]
+#[ignore = "slow"]
+fn first_memory_limit_tears_no_transaction() {
+    let server = ServerProcess::start(&["--storage", "memory", "--cores", "2", "--shards", "2"]);
+    let mut operator = server.connect();
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(move || {
+            for limit in ["1", "0"].repeat(300) {
+                operator.call_ok(&["CONFIG", "SET", "maxmemory", limit]);
+            }
+        });
+        let mut clients: Vec<_> = (0..8).map(|_| server.connect()).collect();
+        for round in (0..).take_while(|_| !changes.is_finished()) {
+            for (number, client) in clients.iter_mut().enumerate() {
+                let pairs = (0..8).map(|it| format!(" {round}:{number}:{it} v"));
+                client.send_raw(&encode_line(&format!("MSET{}", pairs.collect::<String>())));
+            }
+            for reply in clients.iter_mut().map(Client::reply_text) {
+                assert!(reply == "OK" || reply.contains("OOM "), "{reply}");
+            }
+        }
+    });
+}
+
+/// Values on disk take no memory, so the request need not be divided.
+#[test]
+#[ignore = "slow"]
+fn large_mset_is_atomic_on_disk_despite_eviction() {
+    let (_root, data) = temp_path("data");
+    let server = ServerProcess::on_disk(&data, "--shards 2 --max-memory 1MiB --eviction lru");
+    let ([mut writer, mut reader], keys) = ([(); 2].map(|()| server.connect()), numbered_keys(40));
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| {
+            for round in 0..50 {
+                let pair = |key: &String| [key.clone(), "v".repeat(10_000 + round)];
+                writer.call_ok(&variadic("MSET", keys.iter().flat_map(pair)));
+            }
+        });
+        while !writes.is_finished() {
+            let values = reader.call(&variadic("MGET", keys.clone()));
+            assert!(items(&values).iter().all(|it| *it == items(&values)[0]), "a part is visible");
+        }
+    });
 }

@@ -553,6 +553,9 @@ impl Core {
     fn propose(&mut self, id: BranchId, branch: &mut Branch) -> BranchState {
         let execution = branch.execution.as_mut().expect("the last core has the transaction");
         let needs_votes = execution.needs_votes(&self.shards);
+        if !needs_votes {
+            execution.waive_votes(&self.shards);
+        }
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {
             return BranchState::Writing;

@@ -68,7 +68,7 @@ pub(super) enum TransactionRoute {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Deployment {
-    /// `cache_bytes` is the memory limit, if keys are evicted to keep it.
+    /// `cache_bytes` is the memory limit, if values count against it and are evicted to keep it.
     Standalone { cache_bytes: Option<u64>, shard_count: u16 },
     /// Configured for a cluster, but not a member yet.
     Joining,

@@ -41,8 +41,8 @@ pub(crate) struct Commit {
     pub(super) flushed_database: Option<Database>,
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
-    /// True once this core has voted for the commit.
-    is_prepared: bool,
+    /// True once this core has voted for the commit, or may no longer reject it.
+    pub(super) is_prepared: bool,
     /// One for each of the first shards of the core.
     reservations: SmallVec<[Reservation; 1]>,
     /// True if no later shard has a reservation, so that the vote may wait for space.

@@ -138,7 +138,9 @@ impl Host for ServerState {
             input_limit: settings.input_limit,
             output_limit: settings.output_limit,
             waiting_limit: settings.waiting_limit,
-            cache_bytes: settings.max_memory.filter(|_| settings.eviction != Eviction::Refuse),
+            cache_bytes: settings
+                .max_memory
+                .filter(|_| settings.eviction != Eviction::Refuse && !settings.is_on_disk()),
             min_replicas: settings.min_replicas,
             is_multi_strict: settings.cluster.is_multi_strict,
         }

@@ -633,6 +633,13 @@ impl Execution {
             || (may_reject(shards) && self.access != Access::Any && writers.count() > 1)
     }
 
+    /// Makes a commit without votes unconditional, because another core may already have a new memory limit.
+    pub(crate) fn waive_votes(&mut self, shards: &Shards) {
+        if !may_reject(shards) {
+            self.participants.iter_mut().for_each(|it| it.commit.is_prepared = true);
+        }
+    }
+
     /// Returns the first core that has yet to reserve its space. All commits must be with the participants.
     pub(crate) fn next_voter(&self) -> Option<usize> {
         let mut rest = self.participants.iter().skip_while(|it| !it.commit.needs_vote());
