@@ -41,8 +41,10 @@ pub(crate) struct Commit {
     pub(super) flushed_database: Option<Database>,
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
-    /// True once this core has voted for the commit, or may no longer reject it.
-    pub(super) is_prepared: bool,
+    /// True once this core has voted for the commit.
+    is_prepared: bool,
+    /// True if no votes were collected because memory had no limit. A new one must not reject the commit.
+    pub(super) is_unconditional: bool,
     /// One for each of the first shards of the core.
     reservations: SmallVec<[Reservation; 1]>,
     /// True if no later shard has a reservation, so that the vote may wait for space.
@@ -277,12 +279,9 @@ impl Commit {
     ) -> Result<ShardMutations<'w>> {
         let by_shard = assign_versions(shards, markers, &self.writes);
         let role = self.role();
+        let is_certain = self.is_prepared || (self.is_unconditional && !shards.have_logs());
         let admitted = shards.stores().zip(&by_shard).try_for_each(|(store, mutations)| {
-            if self.is_prepared {
-                store.admit_reserved(mutations)
-            } else {
-                store.admit(mutations, role)
-            }
+            if is_certain { store.admit_reserved(mutations) } else { store.admit(mutations, role) }
         });
         if matches!(admitted, Err(Halt::Wait(_))) {
             self.load_keys(shards, markers)?;

@@ -256,7 +256,7 @@ impl Control {
                     context.links.send_frame(link, Kind::ConsensusReply, response.encode());
                 }
                 MemberOutput::Survey(reply_to, scope) => {
-                    survey_cores(context.node, reply_to, scope)
+                    survey_cores(context.node, reply_to, scope);
                 }
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {

@@ -636,7 +636,7 @@ impl Execution {
     /// Makes a commit without votes unconditional, because another core may already have a new memory limit.
     pub(crate) fn waive_votes(&mut self, shards: &Shards) {
         if !may_reject(shards) {
-            self.participants.iter_mut().for_each(|it| it.commit.is_prepared = true);
+            self.participants.iter_mut().for_each(|it| it.commit.is_unconditional = true);
         }
     }
 
