@@ -114,12 +114,15 @@ impl Change {
     }
 }
 
+/// Stands for a shard whose [`Change::Lagged`] has not been returned yet.
+const LAGGED: u64 = u64::MAX;
+
 /// A position in the change stream ([`Changes::cursor`]). It can be stored as text and is valid
 /// until the engine restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeCursor {
     run_id: String,
-    /// The next sequence number to read from each shard.
+    /// The next sequence number to read from each shard, or [`LAGGED`].
     sequences: Vec<u64>,
 }
 
@@ -200,6 +203,8 @@ impl Handle {
             for (next, &resumed) in changes.next.iter_mut().zip(&cursor.sequences) {
                 *next = Sequence(resumed).max(Sequence::FIRST).min(*next);
             }
+            let shards = (0..).zip(&cursor.sequences);
+            changes.lagged = shards.filter(|it| *it.1 == LAGGED).map(|it| it.0).collect();
         } else {
             changes.lagged = (0..self.shard_count()).collect();
         }
@@ -260,7 +265,8 @@ impl Changes {
     /// Returns the position after the last returned change, for [`Handle::changes_since`].
     #[must_use]
     pub fn cursor(&self) -> ChangeCursor {
-        let sequences = self.next.iter().map(|next| next.0).collect();
+        let mut sequences: Vec<_> = self.next.iter().map(|next| next.0).collect();
+        self.lagged.iter().for_each(|shard| sequences[usize::from(*shard)] = LAGGED);
         ChangeCursor { run_id: self.node.run_id.clone(), sequences }
     }
 

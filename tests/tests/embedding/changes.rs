@@ -111,6 +111,19 @@ fn follower_resumes_and_learns_of_gaps() {
 }
 
 #[test]
+fn cursor_keeps_the_lags_that_were_not_returned() {
+    let builder = Engine::builder().storage("memory").cores(1).shards(2);
+    let engine = builder.change_log(64 << 10).open().unwrap();
+    let mut cursor = "earlier.1.1".parse().unwrap();
+    for shard in [Some(1), Some(0), None] {
+        let mut changes = engine.handle().changes_since(&cursor).unwrap();
+        assert_eq!(changes.try_next(), shard.map(|shard| Change::Lagged { shard }));
+        cursor = changes.cursor();
+    }
+    engine.shutdown().unwrap();
+}
+
+#[test]
 fn durable_changes_are_shown_at_any_durability() {
     for durability in ["commit", "interval:10ms", "none"] {
         let directory = tempfile::tempdir().unwrap();
