@@ -658,6 +658,8 @@ def unsupported_commands_stop_the_import(cluster, binary):
 def lost_backlog_leads_to_a_new_copy(cluster, binary):
     source = start_source(cluster, binary, "--repl-backlog-size", "16kb")
     source.client.write("old", 9)
+    library = "#!lua name={}\nredis.register_function('f', function() return 1 end)".format
+    source.client.must("FUNCTION", "LOAD", library("old"))
     node, tool = follow(cluster, source)
     tool.wait_for("safe to switch").process.kill()
     until(lambda: "connected_slaves:0" in source.client("INFO", "replication"), "the link to close")
@@ -668,6 +670,7 @@ def lost_backlog_leads_to_a_new_copy(cluster, binary):
     tool.restart()
     tool.wait_for("caught up").process.pause()
     source.client.retry([("CLIENT", "KILL", "TYPE", "replica"), ("DEL", "old:1")])
+    source.client.retry([("FUNCTION", "DELETE", "old"), ("FUNCTION", "LOAD", library("new"))])
     source.client.write("new", 500, "w" * 500)
     tool.process.resume()
     tool.wait_for("copying all keys again").wait_for("caught up")

@@ -125,6 +125,9 @@ impl Operation {
         if command.keys.search == KeySearch::Store && (has_pattern("BY") || has_pattern("GET")) {
             return Some(Self::WriteInexact(keys.into_iter().skip(1).collect()));
         }
+        if has_other_result(&args) {
+            return Some(Self::WriteInexact(keys.into_iter().take(1).collect()));
+        }
         if command.is_script() {
             return Some(Self::Opaque { keys, possible_keys: Vec::new() });
         }
@@ -157,6 +160,29 @@ impl Operation {
             Self::Opaque { keys, possible_keys } => [keys, possible_keys].concat(),
             _ => Vec::new(),
         }
+    }
+}
+
+/// Returns true for the writes whose result in GridKV differs from the source's on purpose. See `differences.md`.
+fn has_other_result(args: &[&[u8]]) -> bool {
+    let mut limits = args.get(5..).unwrap_or_default().windows(2);
+    match args[0] {
+        b"zrangestore" => limits.any(|it| is_keyword(it[0], "LIMIT") && it[1].starts_with(b"-")),
+        b"bitfield" => {
+            let is_extreme = |it: &&[u8]| parse_number(it).is_some_and(|it: i64| it < i64::MIN / 2);
+            args.iter().any(|it| is_keyword(it, "SAT")) && args.iter().any(is_extreme)
+        }
+        _ => false,
+    }
+}
+
+/// Returns the position of the sorted set in which a command selects a range of names. That range is unspecified
+/// unless all scores are equal.
+pub(super) fn ranged_by_name(args: &Args) -> Option<usize> {
+    match &args[0][..] {
+        b"zremrangebylex" => Some(1),
+        b"zrangestore" if args.iter().skip(5).any(|it| is_keyword(it, "BYLEX")) => Some(2),
+        _ => None,
     }
 }
 

@@ -12,6 +12,7 @@ use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{ClientSlot, TokenKey, WallTime};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
+use gridkv_core::commands::table::find;
 use gridkv_core::error::Error;
 use gridkv_core::exec::scope::run_alone;
 use gridkv_core::exec::{Command, Run, parse_number, text};
@@ -21,7 +22,7 @@ use gridkv_core::shard::{ShardOptions, View};
 use gridkv_storage::Storage;
 
 use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
-use super::operation::{Operation, Transfer, printable_name, restored_type};
+use super::operation::{Operation, Transfer, printable_name, ranged_by_name, restored_type};
 
 /// The keys that the log refers to do not fit into the store of the [`Replay`]. The replay cannot
 /// continue.
@@ -194,6 +195,11 @@ impl Replay {
                     self.execute(command, args[..1].iter().chain(part).cloned().collect(), &[1])?;
                 }
             }
+            Operation::Execute(..)
+                if ranged_by_name(&args).is_some_and(|at| self.has_several_scores(&args[at])) =>
+            {
+                self.skip_inexact(&args[1], "computed from a range of names whose scores differ");
+            }
             Operation::Execute(command, keys) => self.execute(command, args, &keys)?,
             Operation::WriteOtherType(kind, keys) => {
                 keys.iter()
@@ -223,6 +229,23 @@ impl Replay {
             },
         }
         Ok(())
+    }
+
+    fn has_several_scores(&mut self, key: &[u8]) -> bool {
+        let Some(KeyState::Exact(id)) = self.state(key).cloned() else { return false };
+        let [lowest, highest] = [&b"0"[..], b"-1"].map(|rank| {
+            let (request, mut reply) =
+                ([&b"ZRANGE"[..], &id, rank, rank, b"WITHSCORES"], Vec::new());
+            run_alone(
+                find(request[0]).expect("it is in the table"),
+                &request,
+                &mut self.view,
+                &mut reply,
+            )
+            .expect("a store in memory never waits");
+            reply.trim_ascii_end().rsplit(|it| *it == b'\n').next().map(<[u8]>::to_vec)
+        });
+        lowest != highest
     }
 
     fn count_opaque(&mut self, args: &Args) {

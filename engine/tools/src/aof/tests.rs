@@ -118,6 +118,17 @@ fn string_and_hash_commands_are_exact() {
 }
 
 #[test]
+fn results_that_depend_on_the_server_are_skipped() {
+    check(&[
+        ("ZADD z 1 a 1 b; ZRANGESTORE d z - + BYLEX; ZREMRANGEBYLEX z - [a", "d:zset(2) z:zset(1)"),
+        ("ZADD z 2 a 1 b; ZREMRANGEBYLEX z - [a", "z?"),
+        ("ZADD z 2 a 1 b; ZRANGESTORE d z - + BYLEX", "d? z:zset(2)"),
+        ("ZADD z 1 a; ZRANGESTORE d z 0 9 BYSCORE LIMIT -1 1", "d? z:zset(1)"),
+        ("BITFIELD k OVERFLOW SAT SET i8 0 -9223372036854775808", "k?"),
+    ]);
+}
+
+#[test]
 fn past_expiry_can_be_extended() {
     check(&[
         ("SET n 1 PXAT 9; INCR n; PEXPIREAT n 5000000 GT", "n=2@5000000"),

@@ -29,7 +29,7 @@ use gridkv_cluster::{ClientSlot, WallTime};
 
 pub use self::tracker::{Key, Tracker};
 use super::canonical::{Args, canonicalize, keeps_expiry, option_positions, remove_conditions};
-use super::operation::{Operation, Transfer, printable_name};
+use super::operation::{Operation, Transfer, printable_name, ranged_by_name};
 use gridkv_core::exec::{Command, is_keyword, parse_number};
 
 /// The RDB types of hashes with field expiries.
@@ -226,9 +226,7 @@ fn effect_of(args: &Args) -> Option<Effect> {
         // Ties and the rounding of sums and distances depend on the server.
         b"sort" | b"zunionstore" | b"zinterstore" => return None,
         b"geosearchstore" | b"georadius" | b"georadiusbymember" => return None,
-        // A range of names is unspecified unless all scores are equal.
-        b"zremrangebylex" => return None,
-        b"zrangestore" if has("BYLEX") => return None,
+        _ if ranged_by_name(args).is_some() => return None,
         // Redis sends too low an ID if the trimming was approximate.
         b"xadd" | b"xtrim" if has("MINID") && (has("ACKED") || has("DELREF")) => return None,
         b"restore" if args[3].first().is_some_and(|it| EXPIRING_HASH_TYPES.contains(it)) => {

@@ -13,9 +13,9 @@ use gridkv_cluster::WallTime;
 use gridkv_core::rdb::Entry;
 use gridkv_core::resp::Value;
 
-use super::Shard;
 use super::observer::{Copies, Observer};
-use super::state::{Command, Journal, StreamReader};
+use super::state::{Command, Journal, StreamReader, record_library};
+use super::{Shard, delete_library};
 use crate::aof::RecoveredKey;
 use crate::aof::follow::{Key, Step, Write, plan};
 use crate::cli::connection::{printable, request, text_of};
@@ -399,13 +399,13 @@ impl Follower<'_> {
             .map_err(|error| format!("the source has run FUNCTION: {error}"))?;
         let after = self.journal.tracker.libraries();
         for (name, _) in before.iter().filter(|it| after.get(it.0).is_none()) {
-            let reply = self.loader.client.call(0, &[b"FUNCTION", b"DELETE", name.as_bytes()])?;
-            if let Some(error) = reply.err().filter(|it| !it.contains("not found")) {
-                return Err(format!("cannot delete the function library {name:?}: {error}").into());
-            }
+            delete_library(&mut self.loader.client, name)?;
         }
         let mut changed = after.iter().filter(|it| before.get(it.0) != Some(it.1));
-        changed.try_for_each(|(name, code)| self.loader.write_library(name, code))
+        changed.try_for_each(|(name, code)| {
+            record_library(&self.shard.directory, name)?;
+            self.loader.write_library(name, code)
+        })
     }
 
     /// Reads stale keys from the source, once the stream is close enough to reach them soon.

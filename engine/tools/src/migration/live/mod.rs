@@ -455,7 +455,7 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
                 } else {
                     may_have_switched.then_some("clients may have been switched to the target")
                 };
-                clear_target(&mut target, &options.mapping, refusal)?;
+                clear_target(&mut target, &options.mapping, &directory, refusal)?;
                 directory.claim(&identity, &endpoints, &primaries, &mut target)?;
             }
             for (index, source) in sources.into_iter().enumerate() {
@@ -527,8 +527,22 @@ fn filled_database(target: &mut Client, mapping: &Mapping) -> Result<Option<u64>
     Ok(None)
 }
 
-/// Removes the keys of an earlier attempt, unless there is a reason to refuse that.
-fn clear_target(target: &mut Client, mapping: &Mapping, refusal: Option<&str>) -> Result {
+fn delete_library(target: &mut Client, name: &str) -> Result {
+    match target.call(0, &[b"FUNCTION", b"DELETE", name.as_bytes()])? {
+        Err(error) if !error.contains("not found") => {
+            Err(format!("cannot delete the function library {name:?}: {error}").into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes the keys and libraries of an earlier attempt, unless there is a reason to refuse that.
+fn clear_target(
+    target: &mut Client,
+    mapping: &Mapping,
+    directory: &Directory,
+    refusal: Option<&str>,
+) -> Result {
     while let Some(database) = filled_database(target, mapping)? {
         if let Some(reason) = refusal {
             let remedy =
@@ -537,5 +551,5 @@ fn clear_target(target: &mut Client, mapping: &Mapping, refusal: Option<&str>) -
         }
         target.require(database, &[b"FLUSHDB"])?;
     }
-    Ok(())
+    directory.libraries().iter().try_for_each(|name| delete_library(target, name))
 }

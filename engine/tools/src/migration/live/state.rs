@@ -6,6 +6,7 @@
 //!   plan              the boot ID of the machine, and each primary with its slots
 //!   safe              exists if the last report was that it is safe to switch
 //!   servers           the primaries and replicas that the source has had
+//!   libraries         the names of the function libraries that it has loaded into the target
 //!   primary-N/
 //!     dump.rdb
 //!     id              the replication ID
@@ -16,7 +17,7 @@
 //! The stream and the journal are not synced, so they survive the process but not the kernel. After
 //! a reboot the plan is void, and all keys are copied again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -41,6 +42,15 @@ const COMMAND_BYTES_MAX: usize = 1 << 30;
 
 pub(super) fn dump_path(shard: &Path) -> PathBuf {
     shard.join("dump.rdb")
+}
+
+/// Records a library before the follower of `shard` loads it.
+pub(super) fn record_library(shard: &Path, name: &str) -> Result<(), String> {
+    let path = shard.with_file_name("libraries");
+    let file = File::options().create(true).append(true).open(&path);
+    let line = format!("{name}\n");
+    file.and_then(|mut it| it.write_all(line.as_bytes()).and_then(|()| it.sync_data()))
+        .map_err(|error| file_error(&path, error))
 }
 
 pub(super) fn replace(path: &Path, text: &str) -> Result<(), String> {
@@ -155,6 +165,12 @@ impl Directory {
         result.map_err(|error| file_error(&path, error))
     }
 
+    /// Returns the [recorded](record_library) libraries.
+    pub(super) fn libraries(&self) -> BTreeSet<String> {
+        let text = fs::read_to_string(self.path.join("libraries")).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
     pub(super) fn forget_plan(&self) {
         let _ = fs::remove_file(self.path.join("plan"));
     }
@@ -174,7 +190,7 @@ impl Directory {
     /// Removes the files of the import, and the directory unless it has others.
     pub(super) fn remove(&self) {
         // Without the claim, no later run can flush the target.
-        ["claim", "safe", "servers", "lock"]
+        ["claim", "safe", "servers", "libraries", "lock"]
             .iter()
             .for_each(|name| drop(fs::remove_file(self.path.join(name))));
         let _ = self.reset(0);
