@@ -9,6 +9,7 @@ use gridkv::backup::restore::{
     Plan, RestoreOptions, Restored, Selection, restore_all, restore_member,
 };
 use gridkv::config::Config;
+use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::topology::Member;
 use gridkv_storage::directory::RESTORED_USERS;
 
@@ -115,9 +116,10 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
     print_summary(&restored, destination);
     let Member { name, address, zone, weight, .. } = member;
     let zone = if zone.is_empty() { String::new() } else { format!(" --zone {zone}") };
+    let database_zero = DatabaseZero::of_secret(&plan.topology.token_secret).name();
     print_line(&format!(
         "restored member {name} of plan {:016x}; start it with --data {} --cluster {address} \
-         --node-id {name}{zone} --virtual-nodes {weight}",
+         --node-id {name}{zone} --virtual-nodes {weight} --database-0 {database_zero}",
         plan.topology.cluster,
         destination.display()
     ));

@@ -7,6 +7,7 @@
 //! Keys that the snapshot lacks are never deleted.
 
 use std::fs::{DirBuilder, File};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +86,11 @@ pub(super) fn run(
         scratch_bytes,
     };
     let key_count = work_dir.exit_on_signal(&is_interrupted, || extract(&options, &filter))?;
-    let (_engine, mut source) = serve(destination, &work_dir.path.join("socket"))?;
+    // The path of a socket has at most 107 bytes.
+    let folder = File::open(&work_dir.path)
+        .map_err(|error| format!("{}: {error}", work_dir.path.display()))?;
+    let socket = format!("/proc/self/fd/{}/socket", folder.as_raw_fd());
+    let (_engine, mut source) = serve(destination, socket.as_ref())?;
 
     let mut loader = Loader::connect(&nodes, "gridkv-restore", &mapping)?;
     loader.keeps_existing = !matches.get_flag("replace");
