@@ -53,7 +53,7 @@ pub struct WorkloadOptions {
     /// Fraction of requests that are reads; the rest are writes. Default: 0.5.
     #[arg(long, value_parser = parse_fraction)]
     pub reads: Option<f64>,
-    /// Operation weights, such as `get=0.95,set=0.05` or `get=90,incr=5,push=5`. Operations: get,
+    /// Operation weights, such as `get=0.95,set=0.05` or `get=90,del=5,push=5`. Operations: get,
     /// set, insert, scan, rmw (read-modify-write), del, exists, incr, append, and any defined by
     /// --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
