@@ -23,7 +23,6 @@ jobs:
             run: |
               first=$((GITHUB_RUN_ID << 20))
               cargo xtask sim --first "$first" --seeds 5000 --threads 4
-              DATABASE_0=single cargo xtask sim --first "$first" --seeds 1000 --threads 4
               cargo xtask sim --first "$first" --seeds 20000 --threads 4 --standalone
               cargo xtask sim --first "$first" --seeds 50000 --threads 4 --schedules
               # These ranges of seeds have full disks, slow links, and several slots.

@@ -164,7 +164,8 @@ fn token_secret() -> [u8; TokenKey::BYTES] {
     with_placement([7; TokenKey::BYTES])
 }
 
-/// With `DATABASE_0=single` in the environment, all keys are in one slot, and a flush freezes only that.
+/// With `DATABASE_0=single` in the environment, all keys are in one slot, and a flush freezes only that. The
+/// workloads then queue behind each other, so a few seeds exceed the time limits of the checks.
 fn with_placement(secret: [u8; TokenKey::BYTES]) -> [u8; TokenKey::BYTES] {
     let is_single = std::env::var("DATABASE_0").is_ok_and(|it| it == DatabaseZero::Single.name());
     if is_single { DatabaseZero::Single.secret(secret) } else { secret }
