@@ -292,3 +292,24 @@ fn kills_lose_no_job() {
 fn kills_of_replicas_lose_no_job() {
     check_kills(3);
 }
+
+/// Each first claim adds to the schedule, so failing workers use up the reserve.
+#[test]
+#[ignore = "slow"]
+fn full_queue_drains_after_its_workers_have_failed() {
+    for (payload_bytes, deliveries_max) in [(16, u64::MAX), (4_000, 1)] {
+        let builder = Engine::builder().storage("memory").cores(1);
+        let engine = builder.max_memory(256 << 10, Eviction::Refuse).open().unwrap();
+        let queue = engine.handle().blocking().queue("jobs").with_timeout(Duration::ZERO);
+        let queue =
+            queue.with_backoff(Duration::ZERO..=Duration::ZERO).with_delivery_limit(deliveries_max);
+        while queue.push(vec![1; payload_bytes]).is_ok() {}
+        while let Some(job) = queue.try_claim().unwrap() {
+            if job.deliveries() > 1 {
+                assert_eq!(block_on(job.ack()), Ok(true));
+            }
+        }
+        assert_eq!(queue.counts().unwrap().total, 0);
+        engine.shutdown().unwrap();
+    }
+}

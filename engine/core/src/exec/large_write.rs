@@ -36,7 +36,7 @@ impl Division {
             work += added;
         }
         let part_count = u16::try_from(bounds.len()).ok().filter(|it| *it <= Parts::COUNT_MAX)?;
-        let is_consumer = Role::of_all(writes.iter().map(|it| it.role)) == Role::Consumer;
+        let is_consumer = Role::of_all(writes.iter().map(|it| it.role)) >= Role::Consumer;
         bounds.push(writes.len());
         let write = LargeWrite { id: OnceCell::new(), part_count, is_consumer };
         (part_count > 1 || work > work_max).then_some(Self { write, bounds })

@@ -20,6 +20,9 @@ pub(crate) enum Role {
     Producer,
     /// See [`gridkv_storage::Records::admit_consumer`].
     Consumer,
+    /// A consumer that only moves entries. A store in memory admits it even beyond its reserve, because the split of
+    /// a page would otherwise block the only write that leads to a deletion.
+    Mover,
 }
 
 impl Role {
@@ -74,10 +77,16 @@ impl Store {
         role: Role,
     ) -> Result<(), StoreError> {
         let now = self.shard.now;
-        self.admit_with(mutations, role, |store, role| match role {
+        let admitted = self.admit_with(mutations, role, |store, role| match role {
             Role::Producer => store.admit(mutations, now),
-            Role::Consumer => store.admit_consumer(mutations, now),
-        })
+            Role::Consumer | Role::Mover => store.admit_consumer(mutations, now),
+        });
+        match admitted {
+            Err(StoreError::OutOfMemory { .. }) if role == Role::Mover && !self.shard.has_log => {
+                self.shard.replica.store_mut().admit_reserved(mutations, now)
+            }
+            _ => admitted,
+        }
     }
 
     /// Borrows memory for mutations, and calls `admit`. A consumer uses the reserve only if it has to.
@@ -91,7 +100,7 @@ impl Store {
         let mutations = mutations.iter().map(|(_, mutation)| mutation);
         match lease.write(store, mutations, 0, |store| admit(store, Role::Producer)) {
             Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
-                if role == Role::Consumer =>
+                if role >= Role::Consumer =>
             {
                 admit(store, Role::Consumer)
             }

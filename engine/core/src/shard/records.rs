@@ -167,7 +167,7 @@ impl Store {
         error: StoreError,
     ) -> Result<()> {
         let is_full = matches!(error, StoreError::OutOfMemory { .. } | StoreError::DiskFull);
-        if is_full && role == Role::Consumer {
+        if is_full && role >= Role::Consumer {
             return self.commit(&[(token, *mutation)], role);
         }
         Err(self.on_store_error(error))

@@ -347,8 +347,8 @@ where
     ///
     /// Cancel safe: an element that was popped for a dropped future goes to another caller, or else
     /// back to its end of the collection. That is a write in the background, which may use the reserve
-    /// of a full store. The element is lost if the process crashes first, or if the write fails, which
-    /// is logged.
+    /// of a full store. Like a push, it recreates a collection that is gone, without an expiry. The element
+    /// is lost if the process crashes first, or if the write fails, which is logged.
     pub async fn recv(&self) -> Result<T, Error> {
         let next = self.membership.next(&self.handle, &self.pop);
         let element = Option::<T>::from_output(next.await?)?;

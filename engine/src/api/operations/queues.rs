@@ -8,7 +8,7 @@ use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::queues::{
     Attempt, Claimed, QueueCounts, QueueOperation, Receipt,
 };
-use gridkv_core::commands::embedded::{Call, EntryId};
+use gridkv_core::commands::embedded::{Call, EntryId, Output};
 use gridkv_core::error::{Error, Outcome};
 
 use super::line::Membership;
@@ -189,7 +189,8 @@ impl<S: Store> Queue<S> {
         let (handle, prefix) = store.scope();
         let claim = self.call(QueueOperation::Claim(self.timeout)).with_prefix(prefix);
         loop {
-            let claimed = Attempt::from_output(self.membership.next(handle, &claim).await?)?.job;
+            let result = self.membership.next(handle, &claim).await;
+            let claimed = self.or_scheduled(handle, &claim, result).await?.job;
             let claimed = claimed.expect("a result that can be undone has a job");
             if let Some(job) = self.deliver(handle, &claim, claimed).await? {
                 return Ok(job);
@@ -201,7 +202,7 @@ impl<S: Store> Queue<S> {
         let (handle, prefix) = store.scope();
         let claim = self.call(QueueOperation::Claim(self.timeout)).with_prefix(prefix);
         loop {
-            match Attempt::from_output(handle.on_core(claim.clone()).await?)? {
+            match self.or_scheduled(handle, &claim, handle.on_core(claim.clone()).await).await? {
                 Attempt { job: Some(claimed), .. } => {
                     if let Some(job) = self.deliver(handle, &claim, claimed).await? {
                         return Ok(Some(job));
@@ -211,6 +212,22 @@ impl<S: Store> Queue<S> {
                 Attempt { .. } => return Ok(None),
             }
         }
+    }
+
+    /// Returns the result of a claim. If the store lacks the space to schedule a new job, claims one that has failed
+    /// before, because only an acknowledgement frees any.
+    async fn or_scheduled(
+        &self,
+        handle: &Handle,
+        claim: &Call,
+        result: Result<Output, Error>,
+    ) -> Result<Attempt, Error> {
+        let Err(error @ (Error::OutOfMemory { .. } | Error::DiskFull)) = result else {
+            return Attempt::from_output(result?);
+        };
+        let call = sibling(claim, QueueOperation::ClaimScheduled(self.timeout));
+        let attempt = Attempt::from_output(handle.on_core(call).await?)?;
+        if attempt.job.is_some() { Ok(attempt) } else { Err(error) }
     }
 
     /// Returns the job, or else moves it to the dead letters.
@@ -359,7 +376,7 @@ impl Job {
     async fn move_to_dead_letters(self) -> Result<(), Error> {
         let remove = sibling(&self.claim, QueueOperation::Acknowledge(self.receipt()));
         let dead_letters = [self.claim.key(), DEAD_LETTER_SUFFIX].concat();
-        let add = Call::new(QueueOperation::Push, &dead_letters).with([self.payload()]);
+        let add = Call::new(QueueOperation::Transfer, &dead_letters).with([self.payload()]);
         let (remove, add) = (&remove, &add);
         let work = move |tx: Transaction| async move {
             if tx.call::<bool>(remove.clone()).await? { tx.call(add.clone()).await } else { Ok(()) }

@@ -123,7 +123,8 @@ impl Handle {
     /// So does one with over 32 calls, or 256 if it reads only in the calling thread. It gives the locks up if its
     /// next call takes over 20 ms, or twice as long as the attempt that has failed. A slow transaction on a busy
     /// key therefore finishes too, and delays the other users of that key. Meanwhile, another attempt may start
-    /// over if one of its later calls takes over 50 ms, because it may hold a lock of the application.
+    /// over if one of its later calls takes over 50 ms, because it may hold a lock of the application. Take such a lock
+    /// either always before the first call, or always after it: a mix can stall for minutes.
     ///
     /// # Errors
     ///

@@ -117,7 +117,7 @@ impl Operation {
     pub const fn has_second_key(&self) -> bool {
         match self {
             Self::ListWrite(ListWrite::Move(..)) | Self::SetWrite(SetWrite::Move) => true,
-            Self::Queue(it) => !matches!(it, QueueOperation::Push),
+            Self::Queue(it) => !matches!(it, QueueOperation::Push | QueueOperation::Transfer),
             _ => false,
         }
     }
@@ -129,7 +129,9 @@ impl Operation {
             self,
             Self::StringWrite(StringWrite::Set)
                 | Self::TableWrite(TableWrite::Set)
-                | Self::Queue(QueueOperation::Push | QueueOperation::PushAfter(_))
+                | Self::Queue(
+                    QueueOperation::Push | QueueOperation::PushAfter(_) | QueueOperation::Transfer
+                )
         )
     }
 
@@ -141,7 +143,13 @@ impl Operation {
         args: Args<'_>,
         time: WallTime,
     ) -> Result<Output> {
-        let role = if self.effect() == Effect::Consume { Role::Consumer } else { Role::Producer };
+        let role = match (self, self.effect()) {
+            (Self::Queue(it), Effect::Consume) if !matches!(it, QueueOperation::Claim(_)) => {
+                Role::Mover
+            }
+            (_, Effect::Consume) => Role::Consumer,
+            _ => Role::Producer,
+        };
         view.with_role(role, |view| match self {
             Self::StringRead(it) => it.run(view, key, time),
             Self::StringWrite(it) => it.run(view, key, args, time),
@@ -333,7 +341,7 @@ impl Call {
             self.operation,
             Operation::ListWrite(ListWrite::Pop(_))
                 | Operation::SortedSetWrite(SortedSetWrite::Pop(_))
-                | Operation::Queue(QueueOperation::Claim(_))
+                | Operation::Queue(QueueOperation::Claim(_) | QueueOperation::ClaimScheduled(_))
         )
     }
 

@@ -14,7 +14,7 @@
 //!
 //! - Until it is acknowledged, a job follows the mark or has one member in the schedule. A delayed job
 //!   can do both, and is not delivered before the mark has passed it.
-//! - Jobs are claimed in the order in which they have become available.
+//! - Jobs are claimed in the order in which they have become available, unless the store is full.
 //! - The stream alone suffices to deliver every job: if the schedule is lost, the mark is reset.
 
 use std::ops::Range;
@@ -99,6 +99,10 @@ pub enum QueueOperation {
     Acknowledge(Receipt),
     /// Counts the jobs.
     Count,
+    /// Like `Claim`, for a job that is in the schedule already, and so needs no further space.
+    ClaimScheduled(Duration),
+    /// Like `Push`, for a job that its transaction removes from another queue. It may use the reserve of a full store.
+    Transfer,
 }
 
 impl Receipt {
@@ -131,12 +135,12 @@ impl QueueOperation {
         now: WallTime,
     ) -> Result<Output> {
         let (&arg, rest) = args.split_first().unwrap_or((&&[][..], &[]));
-        if *self == Self::Push {
+        if matches!(self, Self::Push | Self::Transfer) {
             return Stream::update(view, jobs, |it| add(it, &[PAYLOAD, arg], now)).map(Into::into);
         }
         let schedule = view.checked_key(arg)?;
         match *self {
-            Self::Push => unreachable!("a push has no schedule"),
+            Self::Push | Self::Transfer => unreachable!("a push has no schedule"),
             Self::PushAfter(delay) => view.transaction(|view| {
                 let ([payload], due_at) = (exactly(rest)?, now + delay);
                 let mut text = itoa::Buffer::new();
@@ -147,8 +151,10 @@ impl QueueOperation {
                 SortedSet::update(view, schedule, |set| set.insert(&member, score(due_at)))?;
                 Ok(id.into())
             }),
-            Self::Claim(timeout) => {
-                view.transaction(|view| claim(view, jobs, schedule, timeout)).map(Into::into)
+            Self::Claim(timeout) | Self::ClaimScheduled(timeout) => {
+                let takes_new = matches!(self, Self::Claim(_));
+                view.transaction(|view| claim(view, jobs, schedule, timeout, takes_new))
+                    .map(Into::into)
             }
             Self::Unclaim(receipt) => SortedSet::update(view, schedule, |set| {
                 let previous =
@@ -198,7 +204,13 @@ fn reset_if_unscheduled(view: &mut View, jobs: Key<'_>, schedule: Key<'_>) -> Re
     })
 }
 
-fn claim(view: &mut View, jobs: Key<'_>, schedule: Key<'_>, timeout: Duration) -> Result<Attempt> {
+fn claim(
+    view: &mut View,
+    jobs: Key<'_>,
+    schedule: Key<'_>,
+    timeout: Duration,
+    takes_new: bool,
+) -> Result<Attempt> {
     let now = view.now();
     reset_if_unscheduled(view, jobs, schedule)?;
     for _ in 0..STEP_COUNT_MAX {
@@ -209,7 +221,7 @@ fn claim(view: &mut View, jobs: Key<'_>, schedule: Key<'_>, timeout: Duration) -
         let due = first.filter(|(_, at)| *at <= now);
         let receipt = due.and_then(|(member, _)| Receipt::parse(jobs, member));
         let is_next = |id: StreamId| {
-            due.is_none_or(|(_, at)| WallTime::from_millis(id.millis()) <= at)
+            (takes_new && due.is_none_or(|(_, at)| WallTime::from_millis(id.millis()) <= at))
                 || receipt.is_some_and(|it| id <= it.id.into())
         };
         let receipt = match (Stream::update(view, jobs, |it| leave_line(it, is_next))?, due) {

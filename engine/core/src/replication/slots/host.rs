@@ -388,6 +388,6 @@ impl Writes for WriteSet {
     }
 
     fn is_consumer(&self) -> bool {
-        self.role() == Role::Consumer
+        self.role() >= Role::Consumer
     }
 }

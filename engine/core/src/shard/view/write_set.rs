@@ -300,7 +300,10 @@ impl WriteSet {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
         let position = self.position(Key { bytes: key, token });
         let existing = position.map(|position| &self.entries[position]);
-        let role = value.map_or(Role::Consumer, |_| existing.map_or(role, |it| it.role.min(role)));
+        let role = match value {
+            Some(_) => existing.map_or(role, |it| it.role.min(role)),
+            None => role.max(Role::Consumer),
+        };
         let undo_index = existing.map_or(usize::MAX, |existing| existing.undo_index);
         let must_save = self.must_save(position, undo_index);
         let freed = if must_save { 0 } else { existing.map_or(0, Entry::bytes) };
