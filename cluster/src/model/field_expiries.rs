@@ -1,7 +1,9 @@
 //! The expiries in the value of a [hash](super::mutation::ValueType::Hash). They are all that stores
 //! and caches need of it. `gridkv-core` describes the whole encoding, in `types::hash`.
 
+use super::mutation::ValueType;
 use super::time::WallTime;
+use super::token::hidden::{PAGED, meta_range};
 
 /// Flag: the count and the end offsets take 4 bytes instead of 2.
 pub const IS_WIDE: u8 = 1;
@@ -13,6 +15,38 @@ pub const NEVER: u64 = u64::MAX;
 pub const HEADER_EXPIRY_COUNT: usize = 2;
 /// The size of a stored expiry.
 pub const EXPIRY_BYTES: usize = size_of::<u64>();
+
+/// The kind in the first byte of the root of a large hash.
+pub const HASH_KIND: u8 = 5;
+
+/// Returns the expiry that `TTL` reports, given that of the record. A hash whose fields all expire has a record
+/// expiry even if its key has none. Takes constant time.
+#[inline]
+#[must_use]
+pub fn key_expiry(
+    value_type: ValueType,
+    value: &[u8],
+    record_expires_at: Option<WallTime>,
+) -> Option<WallTime> {
+    // If the record has no expiry, neither has the key.
+    let expires_at = Some(record_expires_at?);
+    match value_type {
+        ValueType::Hash => FieldExpiries::of(value).key_expiry(expires_at),
+        ValueType::Collection => root_expiries_offset(value)
+            .and_then(|at| value[at + EXPIRY_BYTES..].first_chunk())
+            .map_or(expires_at, |at| decode_expiry(u64::from_be_bytes(*at))),
+        ValueType::String | ValueType::Legacy => expires_at,
+    }
+}
+
+/// Returns the offset of the metadata if `root` is that of a large hash whose fields all expire. It holds the last
+/// field expiry and then the key's, both big-endian.
+#[inline]
+#[must_use]
+pub fn root_expiries_offset(root: &[u8]) -> Option<usize> {
+    let meta = (root.first()? & !PAGED == HASH_KIND).then(|| meta_range(root))??;
+    (meta.len() == 2 * EXPIRY_BYTES).then_some(meta.start)
+}
 
 /// The key's expiry, the earliest field expiry and that of each field. Empty if no field expires.
 #[derive(Clone, Copy, Debug, Default)]

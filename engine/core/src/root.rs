@@ -17,7 +17,8 @@
 
 use std::ops::Range;
 
-use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
+use gridkv_cluster::model::field_expiries::{HASH_KIND, root_expiries_offset};
+use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED, meta_range};
 use gridkv_cluster::{Mutation, NodeId, Slot, Timestamp, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 
@@ -27,6 +28,9 @@ pub(crate) const DETACHED: u8 = 0x80;
 /// The bit that announces the content version of a root.
 pub(crate) const MAINTAINED: u8 = 0x40;
 pub(crate) const CONTENT_VERSION_BYTES: usize = 10;
+
+/// The part of a large hash that lists the fields with an expiry.
+pub(crate) const HASH_EXPIRIES_PART: usize = 1;
 
 /// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +43,8 @@ pub enum Kind {
     Hash,
     String,
 }
+
+const _: () = assert!(Kind::Hash as u8 == HASH_KIND);
 
 impl Kind {
     /// All kinds, in the order of their numbers.
@@ -159,7 +165,7 @@ pub(crate) struct Paging {
 }
 
 impl Paging {
-    pub(crate) const BYTES: usize = 44;
+    pub(crate) const BYTES: usize = hidden::PAGING_BYTES;
 
     /// Returns `None` unless the record is the root of a collection with pages.
     #[inline]
@@ -207,25 +213,26 @@ impl Paging {
     }
 }
 
-/// Returns the location of the metadata in a root.
-pub(crate) fn meta_range(root: &[u8]) -> Option<Range<usize>> {
-    let counted = |at: usize| Some(at + 1..at + 1 + usize::from(*root.get(at)?));
-    let at = if root.first()? & PAGED == 0 { 1 } else { counted(1 + Paging::BYTES)?.end };
-    counted(at).filter(|meta| meta.end <= root.len())
-}
-
 /// Returns true if a root has [detached](crate::types::btree::detached) pages.
 pub(crate) fn has_detached(root: &[u8]) -> bool {
-    meta_range(root).and_then(|meta| root.get(meta.end)).is_some_and(|it| it & DETACHED != 0)
+    present_bits(root) & DETACHED != 0
+}
+
+/// Returns true if `root` is that of a hash with a field that has an expiry.
+pub(crate) fn has_expiring_fields(root: &[u8]) -> bool {
+    Kind::of(root) == Some(Kind::Hash) && present_bits(root) & 1 << HASH_EXPIRIES_PART != 0
+}
+
+/// Returns the byte `present` of a root.
+#[inline]
+fn present_bits(root: &[u8]) -> u8 {
+    meta_range(root).and_then(|meta| root.get(meta.end)).copied().unwrap_or(0)
 }
 
 /// Returns true if a value was last written by maintenance, which has not changed its content.
 #[inline]
 pub(crate) fn is_maintained(value_type: ValueType, value: &[u8]) -> bool {
-    value_type == ValueType::Collection
-        && meta_range(value)
-            .and_then(|meta| value.get(meta.end))
-            .is_some_and(|it| it & MAINTAINED != 0)
+    value_type == ValueType::Collection && present_bits(value) & MAINTAINED != 0
 }
 
 /// Returns the version of the last write to a key that was not maintenance.
@@ -324,27 +331,15 @@ impl Link {
     }
 }
 
-/// Returns the offset of the metadata if `root` is that of a hash whose fields all expire.
-#[inline]
-fn expiries_offset(root: &[u8]) -> Option<usize> {
-    let meta = (Kind::of(root)? == Kind::Hash).then(|| meta_range(root))??;
-    (meta.len() == 16).then_some(meta.start)
-}
-
 /// Returns true if the bytes of a root include the expiry of its key.
 pub(crate) fn has_key_expiry(root: &[u8]) -> bool {
-    expiries_offset(root).is_some()
+    root_expiries_offset(root).is_some()
 }
 
-/// Returns the expiry of the key of any collection, given that of its root record.
-pub(crate) fn key_expiry(root: &[u8], record_expiry: Option<WallTime>) -> Option<WallTime> {
-    expiries_offset(root).map_or(record_expiry, |at| decode_time(&root[at + 8..]))
-}
-
-/// The inverse of [`key_expiry`]. Stores the key's expiry in the root if they can differ.
+/// The inverse of [`key_expiry`](gridkv_cluster::model::field_expiries::key_expiry). Stores the key's expiry in the root if they can differ.
 #[inline]
 pub(crate) fn record_expiry(root: &mut [u8], key_expiry: Option<WallTime>) -> Option<WallTime> {
-    let Some(at) = expiries_offset(root) else { return key_expiry };
+    let Some(at) = root_expiries_offset(root) else { return key_expiry };
     root[at + 8..][..8].copy_from_slice(&encode_time(key_expiry));
     decode_time(&root[at..]).into_iter().chain(key_expiry).min()
 }

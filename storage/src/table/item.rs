@@ -29,7 +29,7 @@ use std::marker::PhantomData;
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
 use std::slice;
 
-use gridkv_cluster::model::field_expiries::FieldExpiries;
+use gridkv_cluster::model::field_expiries;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime};
 
 use crate::arena::VALUE_ALIGNMENT;
@@ -396,10 +396,7 @@ impl<'a> Item<'a> {
     /// even if its key has none.
     pub(crate) fn key_expiry(self) -> Option<WallTime> {
         let expires_at = self.expires_at()?;
-        match (self.value_type(), self.value()?) {
-            (ValueType::Hash, value) => FieldExpiries::of(value).key_expiry(Some(expires_at)),
-            _ => Some(expires_at),
-        }
+        field_expiries::key_expiry(self.value_type(), self.value()?, Some(expires_at))
     }
 
     #[inline]

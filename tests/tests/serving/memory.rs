@@ -5,7 +5,7 @@ use std::assert_matches;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode_line, flatten, items, numbered_keys, ok, variadic};
 use gridkv_tests::data::temp_path;
-use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
 
@@ -99,23 +99,36 @@ fn rebuilding_a_value_evicts_nothing() {
 #[test]
 #[ignore = "slow"]
 fn volatile_eviction_spares_hashes_without_a_ttl() {
-    for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
-        let node = Node::start_with(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
-        let (mut client, value) = (node.connect(), "v".repeat(4_000));
-        for number in 0..20 {
-            client.cmd(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
+    let policies = ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
+    for (policy, storage) in policies.into_iter().flat_map(|it| [(it, "memory"), (it, "file")]) {
+        let directory = tempfile::tempdir().unwrap();
+        let mut builder = builder(SHAPES[0]).storage(storage);
+        if storage == "file" {
+            builder = builder.data(directory.path());
         }
-        client.cmd(&format!("GRIDKV ONCE id HSETEX keep20 EX 500 FIELDS 1 f {value}"));
-        client.cmd(&format!("HSETEX volatile EX 500 FIELDS 1 f {value}"));
-        client.cmd("EXPIRE volatile 600");
-        for number in 0..500 {
-            client.cmd_ok(&format!("SET s{number} {value} EX 1000"));
+        let node = Node::open(with(with(builder, "max_memory", "1MiB"), "eviction", policy));
+        let mut client = node.connect();
+        let fields: String = (0..1_000).map(|it| format!(" field{it} value")).collect();
+        for (size, fields) in [("small", "1 f v".to_owned()), ("large", format!("1000{fields}"))] {
+            for key in ["0", "1", "2", "volatile"] {
+                client.cmd(&format!("HSETEX {size}:{key} EX 500 FIELDS {fields}"));
+            }
+            client.cmd(&format!("GRIDKV ONCE id HSETEX {size}:3 EX 500 FIELDS {fields}"));
+            client.cmd(&format!("EXPIRE {size}:volatile 600"));
         }
+        let mut write = |prefix: String, options: &str| {
+            let replies =
+                client.pipeline((0..500).map(|it| format!("SET {prefix}:{it} v{options}")));
+            replies.iter().filter(|it| **it != ok()).count()
+        };
+        assert!((0..60).all(|it| write(format!("s{it}"), " EX 1000") == 0), "{policy}, {storage}");
         // Once no candidate is left, a write must be rejected instead of waiting for one.
-        let reply = (0..500).map(|it| client.cmd_text(&format!("SET p{it} {value}"))).last();
-        assert!(reply.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
-        assert!((0..=20).all(|it| client.cmd_text(&format!("TTL keep{it}")) == "-1"), "{policy}");
-        assert_eq!(client.cmd_text("EXISTS volatile"), "0", "{policy}");
+        assert!((0..200).any(|it| write(format!("p{it}"), "") == 500), "{policy}, {storage}");
+        for size in ["small", "large"] {
+            let is_kept = |key| client.cmd_text(&format!("TTL {size}:{key}")) == "-1";
+            assert!((0..4).all(is_kept), "{policy}, {storage}, {size}");
+            assert_eq!(client.cmd_text(&format!("EXISTS {size}:volatile")), "0", "{policy}");
+        }
     }
 }
 

@@ -12,6 +12,8 @@
 //! record: `r` is the saved reply of an exactly-once request, `p` a page of a collection, `o` the
 //! *owner* record that leads from pages to their collection, and `t` a *lane* of two-phase commit.
 
+use std::ops::Range;
+
 use super::{SLOT_BITS, Slot, crc16, hash_tag};
 use crate::model::mutation::ValueType;
 
@@ -29,6 +31,8 @@ pub const PAGE_KEY_BYTES: usize = 28;
 pub const PAGED: u8 = 0x80;
 /// The position at which such a root has the total length of its pages.
 const PAGE_BYTES_OFFSET: usize = 25;
+/// The length of the fixed part of the paging state, which follows the first byte of such a root.
+pub const PAGING_BYTES: usize = 44;
 
 /// The first byte of the name of a lane.
 pub const LANE: u8 = b't';
@@ -59,6 +63,15 @@ pub fn has_pages(value_type: ValueType, value: &[u8]) -> bool {
 pub fn page_bytes(value_type: ValueType, value: &[u8]) -> u64 {
     let rest = value.get(PAGE_BYTES_OFFSET..).filter(|_| has_pages(value_type, value));
     rest.and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}
+
+/// Returns the location of the metadata in the root of a collection, or `None` if the root is truncated.
+#[must_use]
+#[inline]
+pub fn meta_range(root: &[u8]) -> Option<Range<usize>> {
+    let counted = |at: usize| Some(at + 1..at + 1 + usize::from(*root.get(at)?));
+    let at = if root.first()? & PAGED == 0 { 1 } else { counted(1 + PAGING_BYTES)?.end };
+    counted(at).filter(|meta| meta.end <= root.len())
 }
 
 /// Returns true if `key` is reserved for a hidden record.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::model::field_expiries::FieldExpiries;
+use gridkv_cluster::model::field_expiries;
 use gridkv_cluster::wire::stream::LogCursor;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::{
@@ -329,11 +329,6 @@ impl RecordDecoder<'_> {
         if changed_keys.directory().is_tracked() {
             changed_keys.on_cached(key, hash, record.expires_at, now);
         }
-        // If the record has no expiry, neither has the key.
-        let expires_at = Some(record.expires_at?);
-        if record.value_type == ValueType::Collection {
-            return crate::root::key_expiry(record.value, expires_at);
-        }
-        hash.map_or(expires_at, |hash| FieldExpiries::of(hash).key_expiry(expires_at))
+        field_expiries::key_expiry(record.value_type, record.value, record.expires_at)
     }
 }

@@ -13,6 +13,7 @@
 //!
 //! - No victim is chosen and no write is rejected while the expiry sweep makes progress.
 //! - A victim that has been written or read since it was chosen is spared.
+//! - A volatile policy reads the whole victim, and spares a hash of which only the fields expire.
 //! - The tombstone of a standalone store has the version of the value. It wins in recovery because it
 //!   is later in the WAL, and it cannot supersede a write of the caller.
 
@@ -21,6 +22,7 @@ pub(super) mod state;
 
 use std::time::Duration;
 
+use gridkv_cluster::model::field_expiries::key_expiry;
 use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::{Instant, Mutation, Token, WallTime};
 
@@ -36,6 +38,8 @@ use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, SWEEP_STEP_SLOTS, hard_limit};
 
 /// Maximum number of victims whose keys are read together.
 const ROUND_LEN_MAX: u64 = 256;
+/// A round ends once its reads of whole victims have reached this size.
+const ROUND_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of index slots that one round samples.
 const ROUND_ATTEMPTS_MAX: usize = 16_384;
 /// The pause after a round without victims, or in which the caller deletes a victim's pages.
@@ -66,7 +70,7 @@ impl<D: Disk> FileStorage<D> {
         let count = match self.evictor.setting {
             None => 0,
             Some((it, _)) if it.is_volatile() => {
-                totals.expiring_key_count - totals.expiring_hidden_count
+                totals.expiring_key_count - totals.expiring_hidden_count - self.index.spared_count()
             }
             Some(_) => totals.key_count - totals.hidden_count,
         };
@@ -188,11 +192,13 @@ impl<D: Disk> FileStorage<D> {
 
     fn choose_victims(&mut self, count: u64) {
         let (mut sample, mut requests) = (Vec::with_capacity(SAMPLE_LEN), Vec::new());
+        let (needs_value, mut value_bytes) = (self.evictor.is_volatile(), 0);
         for attempts_left in (0..ROUND_ATTEMPTS_MAX).rev() {
             if let Some((key_id, meta)) = self.index.sample(self.rng.u64(..), self.rng.u64(..))
                 && let Some(token) = self.range.token_at(key_id.position)
                 && let Some(rank) = self.evictor.rank(token, &meta)
                 && !self.damaged_locations.contains_key(&meta.location)
+                && !(needs_value && self.index.is_spared(key_id))
             {
                 sample.push((
                     key_id,
@@ -209,10 +215,11 @@ impl<D: Disk> FileStorage<D> {
                 sample.truncate(SAMPLE_LEN - 1);
             }
             if let Some((key_id, meta, victim)) = sample.drain(..).min_by_key(|it| it.2.rank) {
-                requests.push(ReadRequest { key_id, meta, needs_value: false });
+                requests.push(ReadRequest { key_id, meta, needs_value });
+                value_bytes += if needs_value { meta.record_bytes() } else { 0 };
                 self.evictor.chosen.insert(key_id, victim);
             }
-            if requests.len() as u64 == count {
+            if requests.len() as u64 == count || value_bytes >= ROUND_BYTES_MAX {
                 break;
             }
         }
@@ -233,6 +240,17 @@ impl<D: Disk> FileStorage<D> {
             let dirty = self.dirty_record(key_id).map(|it| it.record().mutation(&it.key));
             let Some(key) = dirty.map(|it| it.key).or_else(|| loaded?.key()) else { continue };
             let root = dirty.or_else(|| Some(loaded?.record()?.mutation));
+            if self.evictor.is_volatile() {
+                // The record may have been replaced, or the policy changed.
+                let Some(root) = root.filter(|it| it.version == victim.version) else { continue };
+                let Some(value) = root.value.filter(|_| root.expires_at.is_some()) else {
+                    continue;
+                };
+                if key_expiry(root.value_type, value, root.expires_at).is_none() {
+                    self.index.spare(key_id);
+                    continue;
+                }
+            }
             should_pause |= has_collections
                 && root.is_none_or(|it| has_pages(it.value_type, it.value.unwrap_or_default()));
             let key = key.to_vec();

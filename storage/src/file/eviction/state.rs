@@ -47,6 +47,10 @@ impl Evictor {
         index_bytes: u64,
     ) {
         let old_policy = self.setting.map(|(policy, _)| policy);
+        if old_policy != Some(policy) {
+            // They may not be candidates of the new policy.
+            self.ready.clear();
+        }
         self.setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
         let Some((_, bytes)) = self.setting else {
             self.history = History::None;
@@ -57,6 +61,11 @@ impl Evictor {
             self.history = History::new(policy, bytes);
             self.history_limit_bytes = bytes;
         }
+    }
+
+    /// Returns true if the policy evicts only keys with an expiry.
+    pub(super) fn is_volatile(&self) -> bool {
+        self.setting.is_some_and(|(policy, _)| policy.is_volatile())
     }
 
     /// Returns the setting if the history is much too large for it.

@@ -37,7 +37,7 @@ pub(super) const EXTRA_BYTES: usize = 8;
 /// The number of extras that one entry can have.
 pub(super) const EXTRA_COUNT_MAX: usize = 1 + WIDE_EXTRA_COUNT;
 /// The number of entries in one array that extras can tell apart.
-pub(super) const OWNER_COUNT_MAX: usize = 1 << (u64::BITS - OWNER_SHIFT);
+pub(super) const OWNER_COUNT_MAX: usize = 1 << (SPARED.ilog2() - OWNER_SHIFT);
 
 /// Number of leading position bits that entries do not store.
 pub(super) const ROOT_BITS: u32 = 8;
@@ -75,6 +75,7 @@ const FIELD_BITS: u32 = 48;
 const FIELD_MASK: u64 = (1 << FIELD_BITS) - 1;
 const PENDING: u64 = 1 << FIELD_BITS;
 const OWNER_SHIFT: u32 = FIELD_BITS + 1;
+const SPARED: u64 = 1 << 63;
 const WIDE_EXTRA_COUNT: usize = 3;
 
 /// Maximum number of files that entries can refer to.
@@ -179,18 +180,27 @@ impl SortKey {
 /// A field that does not fit into its entry, which is its *owner*.
 ///
 /// ```text
-///  63                       49 48 47      0
-///  array index of the owner    p  field
+///  63 62                       49 48 47      0
+///  s  array index of the owner    p  field
 /// ```
 ///
-/// `p` marks an expiry that is pending, because the value has not been freed.
+/// `p` marks an expiry that is pending, because the value has not been freed. `s` marks one of a
+/// [spared](super::Index::spare) key, and is not part of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extra(u64);
 
 impl Extra {
     #[inline]
     pub(super) const fn owner(self) -> usize {
-        (self.0 >> OWNER_SHIFT) as usize
+        ((self.0 & !SPARED) >> OWNER_SHIFT) as usize
+    }
+
+    pub(super) const fn is_spared(self) -> bool {
+        self.0 & SPARED != 0
+    }
+
+    pub(super) const fn spare(&mut self) {
+        self.0 |= SPARED;
     }
 
     /// Returns it for an owner that has moved by `distance` in its array.
@@ -201,7 +211,7 @@ impl Extra {
 
     #[inline]
     pub(super) const fn with_owner(self, at: usize) -> Self {
-        Self(self.0 & (PENDING | FIELD_MASK) | (at as u64) << OWNER_SHIFT)
+        Self(self.0 & (PENDING | FIELD_MASK) | (at as u64) << OWNER_SHIFT & !SPARED)
     }
 
     #[inline]
@@ -218,7 +228,7 @@ impl Extra {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        Self(u64_at(bytes, 0))
+        Self(u64_at(bytes, 0) & !SPARED)
     }
 }
 

@@ -107,6 +107,8 @@ pub(crate) struct Index {
     trie: Trie,
     partitions: ChunkedVec<Partition, CHUNK_LEN>,
     totals: Totals,
+    /// The number of [spared](Index::spare) keys.
+    spared_count: u64,
     /// Memory used by the arrays of all partitions, in bytes.
     partition_bytes: u64,
     /// An upper bound on all timestamps in the index.
@@ -162,6 +164,7 @@ impl Index {
             trie: Trie::new(),
             partitions: ChunkedVec::new(),
             totals: Totals::default(),
+            spared_count: 0,
             partition_bytes: 0,
             timestamp_max: Timestamp::ZERO,
             sweep_cursor: 0,
@@ -234,6 +237,7 @@ impl Index {
         let previous = match search_result {
             Ok(at) => {
                 let previous = partition.meta(at);
+                self.spared_count -= u64::from(self.spared_count > 0 && partition.is_spared(at));
                 partition.overwrite(at, meta);
                 self.totals.subtract(&previous);
                 Some(previous)
@@ -269,6 +273,7 @@ impl Index {
         load_batch: &mut LoadBatch,
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
+        assert_eq!(self.spared_count, 0, "only recovery merges, and it evicts nothing");
         let (mut sorted, mut order) = (Group::default(), Vec::new());
         for (root, group) in load_batch.drain() {
             sorted.fill_sorted(&group, &mut order, notify);
@@ -358,10 +363,38 @@ impl Index {
         let partition = self.partitions.get_mut(number);
         let meta = partition.meta(at);
         self.partition_bytes -= partition.bytes();
+        self.spared_count -= u64::from(self.spared_count > 0 && partition.is_spared(at));
         partition.remove(at);
         self.partition_bytes += partition.bytes();
         self.totals.subtract(&meta);
         Some(meta)
+    }
+
+    /// Notes that a key has no expiry, although its record has one: it is a hash whose fields all expire.
+    ///
+    /// Only the value shows that, so eviction finds it out. The mark lasts until the entry is replaced or the store
+    /// is reopened.
+    pub(crate) fn spare(&mut self, key_id: KeyId) {
+        let partition = self.partitions.get_mut(self.trie.leaf(key_id.position));
+        if let Ok(at) = partition.search(SortKey::new(key_id))
+            && !partition.is_spared(at)
+            && let RecordMeta { expires_at: Some(_), is_tombstone: false, is_hidden: false, .. } =
+                partition.meta(at)
+        {
+            partition.spare(at);
+            self.spared_count += 1;
+        }
+    }
+
+    /// Returns true if the key has been [spared](Index::spare) since it was last written.
+    pub(crate) fn is_spared(&self, key_id: KeyId) -> bool {
+        let partition = self.partition(key_id.position);
+        self.spared_count > 0
+            && partition.search(SortKey::new(key_id)).is_ok_and(|at| partition.is_spared(at))
+    }
+
+    pub(crate) const fn spared_count(&self) -> u64 {
+        self.spared_count
     }
 
     /// Frees the spare capacity of the partition that contains `position`, so that it does not

@@ -241,6 +241,17 @@ impl Partition {
         })
     }
 
+    /// See [`Index::spare`](super::Index::spare).
+    pub(super) fn is_spared(&self, at: usize) -> bool {
+        self.entries[at].extra_count() > 0 && self.extras[self.extras_before(at)].is_spared()
+    }
+
+    /// Marks an entry that has an expiry.
+    pub(super) fn spare(&mut self, at: usize) {
+        let first = self.extras_before(at);
+        self.extras[first].spare();
+    }
+
     pub(super) fn set_location(&mut self, at: usize, location: Location) {
         self.entries[at].set_location(location);
     }

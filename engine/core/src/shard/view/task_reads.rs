@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
@@ -20,6 +21,7 @@ use super::View;
 use crate::account::working_memory::{self, Grant, OnShortage};
 use crate::coroutine;
 use crate::error::{Error, Halt, Result, Wait};
+use crate::root::has_expiring_fields;
 use crate::root::{Id, PageKey};
 use crate::shard::{Key, Store};
 
@@ -66,6 +68,31 @@ pub(crate) struct OwnedRecord {
     value_type: ValueType,
     pub(crate) version: Version,
     pub(crate) expires_at: Option<WallTime>,
+}
+
+impl OwnedRecord {
+    /// Returns the latest time up to `now` at which the record may have changed. The expiry of a field after `start`
+    /// is a change too.
+    pub(crate) fn changed_at(&self, start: WallTime, now: WallTime) -> WallTime {
+        if self.next_expiry(start).is_some_and(|at| at <= now) {
+            now
+        } else {
+            self.version.timestamp.wall().min(now)
+        }
+    }
+
+    /// Returns a lower bound on the first time after `now` at which the record or one of its fields expires.
+    pub(crate) fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
+        let field_expiry = match self.value_type {
+            ValueType::Hash => FieldExpiries::of(&self.value).next(now),
+            // The times are in its pages.
+            ValueType::Collection if has_expiring_fields(&self.value) => {
+                Some(now + Duration::from_millis(1))
+            }
+            _ => None,
+        };
+        self.expires_at.into_iter().chain(field_expiry).min()
+    }
 }
 
 impl From<Record<'_>> for OwnedRecord {

@@ -443,10 +443,9 @@ impl Execution {
                 found => {
                     let found = Ok(found?);
                     if !is_hidden(&read.key) {
-                        let written_at =
-                            found.iter().flatten().map(|it| it.version.timestamp.wall());
-                        self.changed_at =
-                            self.changed_at.max(written_at.fold(shard.now(), WallTime::min));
+                        let (record, now) = (found.iter().flatten().next(), shard.now());
+                        let changed_at = record.map_or(now, |it| it.changed_at(self.now, now));
+                        self.changed_at = self.changed_at.max(changed_at);
                     }
                     self.found_bytes += copy_bytes(&read, &found);
                     self.participant(core).found.push((read, found));
@@ -504,7 +503,7 @@ impl Execution {
         for (read, mut found) in self.participants.iter_mut().flat_map(|it| it.found.drain(..)) {
             if let Ok(record) = &mut found {
                 record.take_if(|it| it.expires_at.is_some_and(|at| at <= self.now));
-                let expires_at = record.as_ref().and_then(|it| it.expires_at);
+                let expires_at = record.as_ref().and_then(|it| it.next_expiry(self.now));
                 self.next_expiry = self.next_expiry.min(expires_at.unwrap_or(WallTime::MAX));
             }
             task.supply(read, found);

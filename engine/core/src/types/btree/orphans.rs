@@ -1,13 +1,14 @@
 //! Finds and deletes *orphans*: the pages of a collection whose root no longer refers to them,
 //! or has [detached](super::detached) them.
 
+use gridkv_cluster::model::field_expiries::key_expiry;
 use gridkv_cluster::model::token::hidden::is_owner;
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Token, ValueType, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
 use super::open::maintain_collection;
 use crate::error::{Result, Wait};
-use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
+use crate::root::{Id, Kind, Owner, Paging, has_detached};
 use crate::shard::view::pages::{LentWrites, PageWrite};
 use crate::shard::{Key, Role, Store, View};
 
@@ -89,7 +90,7 @@ pub(crate) fn delete_orphans(
         let Some(kind) = Kind::of(root.value).filter(|_| has_detached(root.value)) else {
             return Ok(Deletion::Unnecessary);
         };
-        let expires_at = key_expiry(root.value, root.expires_at);
+        let expires_at = key_expiry(ValueType::Collection, root.value, root.expires_at);
         let is_complete = view.with_role(Role::Consumer, |view| {
             maintain_collection(view, key, kind, |collection| {
                 collection.expires_at = expires_at;

@@ -18,13 +18,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::account::Quota;
 use crate::error::{Error, Halt, Result};
-use crate::root::{decode_time, encode_time};
+use crate::root::{HASH_EXPIRIES_PART, decode_time, encode_time};
 use crate::types::btree::node::intact;
 use crate::types::btree::{Collection, Direction};
 use crate::types::hash::{Edit, Field, Fields};
 
 const FIELDS: usize = 0;
-const EXPIRIES: usize = 1;
+const EXPIRIES: usize = HASH_EXPIRIES_PART;
 /// A write removes this many expired fields, and one more for each of its edits.
 const PURGE_COUNT: u64 = 16;
 /// One more than the highest [`position`].

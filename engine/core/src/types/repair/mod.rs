@@ -9,8 +9,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use gridkv_cluster::model::field_expiries::key_expiry;
 use gridkv_cluster::model::token::hidden::OWNER;
-use gridkv_cluster::{Timestamp, WallTime};
+use gridkv_cluster::{Timestamp, ValueType, WallTime};
 
 use super::btree::Collection;
 use super::btree::pager::Pager;
@@ -22,7 +23,7 @@ use super::sorted_set::from_ordered;
 use super::string::CHUNK_BYTES;
 use super::{Buffer, Set, SortedSet};
 use crate::error::Result;
-use crate::root::{Id, Kind, Owner, key_expiry, record_expiry};
+use crate::root::{Id, Kind, Owner, record_expiry};
 
 /// A collection without any readable root is taken for the first of these kinds that explains its entries.
 const INFERRED_KINDS: [Kind; 6] =
@@ -86,7 +87,7 @@ pub fn rebuild(
                 Some(Kind::of(root)?),
                 pager.paging.id,
                 pager.stored_page_count,
-                key_expiry(root, expires_at),
+                key_expiry(ValueType::Collection, root, expires_at),
             )
         }
         Root::Lost { owner_key, earlier, image, written_with } => {
