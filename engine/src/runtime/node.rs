@@ -63,6 +63,8 @@ pub(crate) struct Node {
     pub(crate) sequencer: Arc<Sequencer>,
     /// The number of embedded transactions that hold or await locks between their calls.
     pub(crate) interactive_job_count: AtomicUsize,
+    /// The number of unfinished embedded transactions that have lost their locks while the application was running.
+    pub(crate) overrun_transaction_count: AtomicUsize,
     pub(crate) long_scripts: Arc<LongScripts>,
     pub(crate) working_memory: Arc<WorkingMemory>,
     pub(crate) memory_budget: Arc<MemoryBudget>,

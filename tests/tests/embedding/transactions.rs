@@ -138,23 +138,34 @@ fn deadlock_with_an_outside_call_ends() {
     });
 }
 
-/// A transaction that holds the keys waits for the mutex, whose holder waits for the keys.
+/// A transaction that holds the keys waits for the mutex, whose holder waits for the keys. Each thread takes the
+/// mutex at another point.
 #[test]
 #[ignore = "slow"]
-fn transactions_may_take_a_mutex_between_their_calls() {
+fn transactions_may_take_a_mutex_at_any_point() {
     let (node, mutex) = (Node::on_two_cores(), tokio::sync::Mutex::new(()));
     let store = node.blocking().with_timeout(DEADLINE);
-    let work = async |tx: Transaction| {
-        tx.increment("first", 1).await?;
-        let _guard = mutex.lock().await;
-        tx.increment("second", 1).await
+    let run = |calls_before_mutex: usize| {
+        let work = async |tx: Transaction| {
+            let mut _guard = None;
+            for (position, key) in ["first", "second", "third"].into_iter().enumerate() {
+                if position == calls_before_mutex {
+                    _guard = Some(mutex.lock().await);
+                }
+                tx.increment(key, 1).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        (0..20).for_each(|_| assert_eq!(store.transaction(work), Ok(())));
     };
-    std::thread::scope(|scope| {
-        for _ in 0..8 {
-            scope.spawn(|| (0..10).for_each(|_| assert_matches!(store.transaction(work), Ok(_))));
-        }
-    });
-    assert_eq!(store.get("second"), Ok(Some("80".into())));
+    for points in [&[1][..], &[0, 1, 2]] {
+        std::thread::scope(|scope| {
+            for &point in points.iter().cycle().take(12) {
+                scope.spawn(move || run(point));
+            }
+        });
+    }
+    assert_eq!(store.get("third"), Ok(Some("480".into())));
 }
 
 #[test]

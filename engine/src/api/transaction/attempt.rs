@@ -10,6 +10,9 @@
 //! An attempt therefore waits only briefly for a later call while another attempt has such a job. It then starts over,
 //! which drops the application's lock, and takes the locks of its keys first. This is *wait-die* (Rosenkrantz et al.,
 //! "System Level Concurrency Control for Distributed Database Systems", 1978).
+//!
+//! The application may also take its lock before the first call. That call starts over too, but only while another
+//! transaction has outlasted its locks, because the next attempts then lock their keys before any of their code runs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -83,8 +86,30 @@ pub(super) struct Attempt {
     unfinished: Option<Call>,
     /// See [`LOCK_WAIT_MIN`].
     lock_wait: Duration,
+    /// True if a first call has timed out. See [`Attempt::lock_early`].
+    locks_early: bool,
+    /// True while the log has only the call with which that method has taken the locks.
+    has_only_probe: bool,
+    /// Set once an earlier attempt has lost its locks.
+    overrun: Option<Overrun>,
     /// The names of the keyspaces that it has used, with their prefixes.
     keyspaces: Vec<(Arc<str>, Vec<u8>)>,
+}
+
+/// Counts a transaction in [`Node::overrun_transaction_count`].
+struct Overrun(Arc<Node>);
+
+impl Overrun {
+    fn new(node: &Arc<Node>) -> Self {
+        node.overrun_transaction_count.fetch_add(1, Ordering::SeqCst);
+        Self(Arc::clone(node))
+    }
+}
+
+impl Drop for Overrun {
+    fn drop(&mut self) {
+        self.0.overrun_transaction_count.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 /// An interactive job. Dropping it releases its locks.
@@ -149,6 +174,9 @@ impl Attempt {
             previous: Log::new(),
             unfinished: None,
             lock_wait: LOCK_WAIT_MIN,
+            locks_early: false,
+            has_only_probe: false,
+            overrun: None,
             keyspaces: Vec::new(),
         }
     }
@@ -168,14 +196,29 @@ impl Attempt {
         if let Some(call) = self.unfinished.take() {
             self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
         }
+        let overrun = self.overrun.take();
         Ok(Self {
             overrun_count,
+            overrun: overrun
+                .or_else(|| self.has_lost_locks.then(|| Overrun::new(self.handle.node()))),
+            locks_early: self.locks_early,
             lock_wait: self.lock_wait,
             direct_reads: None,
             patience: Some(patience.max(PATIENCE_MIN)),
             previous: std::mem::take(&mut self.log),
             ..Self::new(self.handle.clone())
         })
+    }
+
+    /// Locks the keys of the previous attempt, if the application may hold a lock of its own during its first call.
+    pub(super) async fn lock_early(&mut self) {
+        if let Some(first) = self.previous.first().filter(|_| self.locks_early) {
+            let probe = Call::new(StringRead::Exists, first.call.key()).made_at(wall_time());
+            let core = self.handle.node().layout.core_of(self.handle.token_of(probe.key()));
+            // An error that lasts is reported by the first call of the application.
+            let _ = self.dispatch(core, Action::Call(probe)).await;
+            self.has_only_probe = true;
+        }
     }
 
     pub(super) fn release_locks(&mut self) {
@@ -221,6 +264,11 @@ impl Attempt {
 
     /// Runs a call in this thread, or returns it if it needs a core.
     pub(super) fn run_at_once(&mut self, call: Call) -> Result<Result<Output, Call>, Error> {
+        if std::mem::take(&mut self.has_only_probe) && self.check_tags(&call).is_err() {
+            // This attempt uses another hash tag than the previous one.
+            self.log.clear();
+            self.release_locks();
+        }
         self.check_tags(&call)?;
         let call = call.made_at(wall_time());
         if call.operation().is_deferrable() {
@@ -321,8 +369,12 @@ impl Attempt {
         let core = self.handle.node().layout.core_of(self.handle.token_of(first.key()));
         let is_commit = matches!(action, Action::Commit);
         let is_later = self.log.iter().any(|it| it.expected != Expected::Success);
+        let overrun_count = self.handle.node().overrun_transaction_count.load(Ordering::SeqCst);
+        let may_deadlock = is_later || overrun_count > self.overrun.is_some().into();
         let verdict = match &action {
-            Action::Call(call) if is_later => self.send_later_call(core, call.clone()).await,
+            Action::Call(call) if may_deadlock => {
+                self.send_impatiently(core, call.clone(), is_later).await
+            }
             _ => self.dispatch(core, action).await,
         };
         match verdict {
@@ -341,8 +393,14 @@ impl Attempt {
         }
     }
 
-    /// Runs a call after which the application has had a result. Ends with a conflict if it may wait for locks.
-    async fn send_later_call(&mut self, core: usize, call: Call) -> Result<Verdict, Error> {
+    /// Runs a call, but ends with a conflict if it may be waiting for locks. `is_later` is true if the application has
+    /// had a result before.
+    async fn send_impatiently(
+        &mut self,
+        core: usize,
+        call: Call,
+        is_later: bool,
+    ) -> Result<Verdict, Error> {
         let (node, wait) = (Arc::clone(self.handle.node()), self.lock_wait);
         let own_count = self.patience.is_some().into();
         let work = async { Some(self.dispatch(core, Action::Call(call.clone())).await) };
@@ -354,6 +412,7 @@ impl Attempt {
         let verdict = or(work, timeout).await;
         if verdict.is_none() {
             self.lock_wait = wait.saturating_mul(2);
+            self.locks_early |= !is_later;
         }
         let verdict = verdict.unwrap_or(Ok(Verdict::Conflict));
         if matches!(verdict, Ok(Verdict::Conflict)) {

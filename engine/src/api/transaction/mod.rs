@@ -123,8 +123,7 @@ impl Handle {
     /// So does one with over 32 calls, or 256 if it reads only in the calling thread. It gives the locks up if its
     /// next call takes over 20 ms, or twice as long as the attempt that has failed. A slow transaction on a busy
     /// key therefore finishes too, and delays the other users of that key. Meanwhile, another attempt may start
-    /// over if one of its later calls takes over 50 ms, because it may hold a lock of the application. Take such a lock
-    /// either always before the first call, or always after it: a mix can stall for minutes.
+    /// over if one of its calls takes over 50 ms, because it may hold a lock of the application.
     ///
     /// # Errors
     ///
@@ -181,7 +180,9 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
                 (_, result) => return result,
             }
         }
-        calls = Calls::new(attempt.next(own_time)?);
+        let mut next = attempt.next(own_time)?;
+        Box::pin(next.lock_early()).await;
+        calls = Calls::new(next);
     }
 }
 

@@ -189,6 +189,7 @@ impl CoreThreads {
             start_time,
             run_id: run_id(),
             interactive_job_count: Default::default(),
+            overrun_transaction_count: Default::default(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
             memory_budget: Arc::default(),
