@@ -211,6 +211,8 @@ pub struct Membership {
     grace_deadline: Option<Instant>,
     /// Time of the next check for members to evict.
     evict_at: Option<Instant>,
+    /// The last time at which that check has found no majority. Earlier absences do not count.
+    outage_at: Instant,
     /// The last reported reason why this node is not admitted.
     reported_refusal: Option<Refusal>,
     /// The next timeout of [`Swim`], cached because it is expensive to compute.
@@ -256,6 +258,7 @@ impl Membership {
             config,
             unreachable: BTreeMap::new(),
             grace_deadline: None,
+            outage_at: now.at,
             evict_at: config.auto_remove_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
             reported_refusal: None,
             recovered_cores: BTreeSet::new(),
@@ -371,13 +374,18 @@ impl Membership {
             return;
         };
         let topology = &state.topology;
+        if 2 * topology.voters().filter(|it| state.alive.contains(it)).count()
+            <= topology.voters().count()
+        {
+            self.outage_at = now.at;
+        }
         let first = topology.voters().find(|node| state.alive.contains(node));
         if first.is_none() || first != state.local || !topology.leaving.is_empty() {
             return;
         }
         let Some((id, since)) = self.unreachable().min_by_key(|(_, since)| *since) else { return };
         let change = Change::Evict { id: id.0 };
-        if now.at.saturating_since(since) >= timeout
+        if now.at.saturating_since(since.max(self.outage_at)) >= timeout
             && matches!(topology.apply(&change), Ok(Some(_)))
             && topology.slots_lost_by(&change) == 0
         {

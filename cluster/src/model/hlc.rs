@@ -9,7 +9,8 @@
 //! # Invariants
 //!
 //! - Each reading is greater than every earlier reading and every observed timestamp.
-//! - A remote timestamp that is more than `drift_max` ahead of the wall clock has no effect.
+//! - A remote timestamp that is more than `drift_max` ahead of the wall clock has no effect, unless the cutoff of a
+//!   flush explains it. Even then it is at most twice as far ahead.
 
 use std::time::Duration;
 
@@ -32,13 +33,15 @@ pub struct HybridClock {
     node: NodeId,
     latest: Timestamp,
     drift_max: Duration,
+    /// See [`HybridClock::advance_past_cutoff`].
+    cutoff: WallTime,
 }
 
 impl HybridClock {
     /// Creates a clock for `node` whose readings all exceed `resume_after`, which is the highest
     /// timestamp known from an earlier run, or [`Timestamp::ZERO`].
     pub const fn new(node: NodeId, resume_after: Timestamp, drift_max: Duration) -> Self {
-        Self { node, latest: resume_after, drift_max }
+        Self { node, latest: resume_after, drift_max, cutoff: WallTime::EPOCH }
     }
 
     /// Returns the largest difference between clocks that is tolerated.
@@ -107,7 +110,7 @@ impl HybridClock {
     #[inline]
     pub fn check(&self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
         let ahead = remote.wall().saturating_since(wall);
-        if ahead > self.drift_max {
+        if ahead > self.drift_max && (remote.wall() > self.cutoff || ahead > self.drift_max * 2) {
             return Err(DriftError { ahead, drift_max: self.drift_max });
         }
         Ok(())
@@ -118,6 +121,14 @@ impl HybridClock {
     /// arbitrarily far ahead.
     pub fn advance_past(&mut self, issued: Timestamp) {
         self.latest = self.latest.max(issued);
+    }
+
+    /// Advances the clock past the cutoff of a flush. That may lead the fastest clock by the allowed drift, so the
+    /// versions that follow it must be accepted although they lead the slowest one by more.
+    pub fn advance_past_cutoff(&mut self, cutoff: Timestamp) {
+        self.advance_past(cutoff);
+        // The counter may carry.
+        self.cutoff = cutoff.wall() + Duration::from_millis(1);
     }
 
     /// Sets the node number for subsequent versions. A joining node learns its number only after
@@ -193,6 +204,15 @@ mod tests {
         let next = clock.tick(WallTime::from_millis(1_000)).timestamp;
         assert!(next > issued);
         assert_eq!(next.wall(), WallTime::from_millis((1 << 40) + 1));
+    }
+
+    #[test]
+    fn cutoff_excuses_twice_the_drift() {
+        let (mut clock, wall) = (clock(), WallTime::from_millis(1_000));
+        let [near, far] = [2, 3].map(|factor| Timestamp::from_wall(wall + DRIFT_MAX * factor));
+        assert!(clock.check(near, wall).is_err());
+        clock.advance_past_cutoff(far);
+        assert!(clock.check(near, wall).is_ok() && clock.check(far, wall).is_err());
     }
 
     #[test]

@@ -298,10 +298,19 @@ impl Topology {
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);
         let is_same = next == *self;
         next.epoch = epoch;
-        if !matches!(change, Change::GcReport { .. }) {
+        if !self.keeps_gc_round(change, &next) {
             next.gc.start_next_round();
         }
         Ok((!is_same).then_some(next))
+    }
+
+    /// Returns true if the reports of the garbage collection still hold in `next`.
+    fn keeps_gc_round(&self, change: &Change, next: &Self) -> bool {
+        match change {
+            Change::GcReport { .. } => true,
+            Change::FlushDatabase { .. } => next.has_same_replicas(self),
+            _ => false,
+        }
     }
 
     fn node_of(&self, id: u64) -> Result<u16, Refusal> {
@@ -611,6 +620,8 @@ mod tests {
         let settled =
             before.with(&Change::GcReport { id: member(1).id, round: before.gc.round, floor: 5 });
         assert_eq!(settled.gc.reported, [1]);
+        let flushed = settled.with(&Change::FlushDatabase { timestamp: 9, database: 1 });
+        assert_eq!(flushed.gc.reported, [1], "frequent flushes must not starve the collection");
         assert_eq!(
             settled.with(&Change::SetReplicas { count: 2, acks_min: None }).gc.reported,
             [0; 0]

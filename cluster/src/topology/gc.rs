@@ -30,7 +30,7 @@ const NO_FLOOR: u64 = FLUSH_TIMESTAMP_MAX;
 /// Garbage collection state: the current round and the versions that earlier rounds reached.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct GcState {
-    /// Round number. Any other topology change starts a new round.
+    /// Round number. Any other topology change, except the flush of a database, starts a new round.
     pub round: u64,
     /// Sorted numbers of the members that have completed anti-entropy in this round.
     pub reported: Vec<u16>,

@@ -47,6 +47,9 @@ pub(crate) const EPOCH_MAX: u64 = u64::MAX / 2;
 /// Maximum timestamp of a flush, in the year 6429. Clocks must be able to advance past it.
 const FLUSH_TIMESTAMP_MAX: u64 = u64::MAX / 2;
 
+/// Time for which a member accepts no writes after promising a flush.
+pub const FREEZE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Maximum number of members that vote on changes. The voters are those with the lowest numbers.
 pub const VOTER_COUNT_MAX: usize = 7;
 

@@ -53,6 +53,8 @@ pub enum Call {
     Barrier(Box<BarrierQuery>),
     /// Run this command on the node's clients.
     Clients(Box<ClientCommand>),
+    /// Return the number of keys that the node has evicted.
+    Evictions,
 }
 
 impl Call {
@@ -165,6 +167,8 @@ pub enum CallReply {
     Barrier(Box<BarrierReport>),
     /// The reply to [`Call::Clients`].
     Clients(SelectedClients),
+    /// The reply to [`Call::Evictions`], with the ID of the node's process.
+    Evictions { run_id: String, count: u64 },
 }
 
 /// How a node's databases are used.

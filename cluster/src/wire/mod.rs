@@ -84,6 +84,9 @@ pub const VERSION_PAGED_STRINGS: u16 = 27;
 /// The first version in which the topology records the flush of one database.
 pub const VERSION_FLUSHDB: u16 = 27;
 
+/// The first version in which members report their evictions to each other.
+pub const VERSION_EVICTIONS: u16 = 27;
+
 /// The first version in which members answer the queries of write barriers.
 pub const VERSION_BARRIER: u16 = 27;
 

@@ -302,6 +302,7 @@ fn samples() -> String {
     let mut frame = Vec::new();
     FrameWriter::default().write(Kind::Call, 5, b"body", &mut frame);
     let preamble = Preamble { version: 11, version_min: 10, ..Preamble::new(4, true) };
+    let evictions = CallReply::Evictions { run_id: "run".to_owned(), count: 3 };
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),
         ("frame", vec![frame]),
@@ -325,6 +326,7 @@ fn samples() -> String {
         ("clients", clients()),
         ("flushdb", database_flushes()),
         ("stream", streams()),
+        ("evictions", vec![Call::Evictions.encode(6), evictions.encode(6)]),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

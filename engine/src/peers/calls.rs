@@ -174,7 +174,7 @@ pub(crate) async fn clear_cluster(
         match propose_flush(handle, database).await {
             Err(
                 Error::TopologyRefused { refusal: Refusal::NoMajority | Refusal::Busy }
-                | Error::NotApplied { why: OpError::ClocksUnheard },
+                | Error::NotApplied { why: OpError::ClocksUnheard | OpError::VersionsAhead },
             ) if await_retry(handle, started_at).await && is_wanted() => {}
             result => break result?,
         }
@@ -356,6 +356,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
         }
         Call::Count => key_count(handle).await,
+        Call::Evictions => evictions(handle).await,
         Call::Export { from, to, budget } => {
             let step = super::export::step_stored(
                 handle,
@@ -418,6 +419,11 @@ async fn scan_keys(
 ) -> Result<CallReply, Error> {
     let step = ordered::step_local(handle, &range, order, budget as usize).await?;
     Ok(step.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next, pending)))
+}
+
+async fn evictions(handle: &Handle) -> Result<CallReply, Error> {
+    let count = handle.stats().await?.evicted_count;
+    Ok(CallReply::Evictions { run_id: handle.node().run_id.clone(), count })
 }
 
 /// The reply to [`Call::Count`] from a node that has other records, but no keys in database 0.

@@ -351,3 +351,21 @@ def wrong_clock_harms_only_its_member(cluster):
         expect(not any(map(failed, replies)) and replies[-2:] == [str(number), number], f"{node}: {replies}")
     status, output = cluster.cli("drain", "--admin", f"{first.host}:{first.port + 1}")
     expect(status != 0 and "clock" in output, f"a sound member can be stopped: {output}")
+
+
+@check(nodes=[3], storage=["file"])
+def flush_fails_no_write_to_another_database(cluster):
+    """Design promise 5. The cutoff must cover the clock of the dead member, and so leads the slowest one by far."""
+    fast, slow, dead = cluster.start(skew=True)
+    dead.kill()
+
+    def write(worker, iteration):
+        reply = [fast, slow][worker % 2].client(["SET", "INCRBY"][worker // 2], f"k{worker}", 1)
+        expect(not failed(reply), f"write {iteration} of client {worker}: {reply}")
+
+    flusher = fast.connect()
+    with Load(write) as load:
+        for _ in range(3):
+            load.advance()
+            expect(flusher.exchange([["SELECT", 1], ["SET", "key", 1], ["FLUSHDB"]]) == ["OK"] * 3, "a flush failed")
+        load.advance()

@@ -124,3 +124,20 @@ fn collections_are_evicted_whole() {
         assert_members(&mut client, &format!("LRANGE {key} 0 -1"), 0..50, 1_000);
     }
 }
+
+/// The tool is connected to a member that evicts nothing itself.
+#[test]
+#[ignore = "slow"]
+fn import_notices_the_evictions_of_other_members() {
+    let mut cluster = start("--eviction lru");
+    cluster.members[0].connect().cmd_ok("CONFIG SET maxmemory 0");
+    let (_root, file) = gridkv_tests::data::temp_path("log.aof");
+    let value = "v".repeat(8_000);
+    let set = |key: usize| gridkv_tests::client::encode(&["SET", &key.to_string(), &value]);
+    std::fs::write(&file, (0..4 * KEY_COUNT).map(set).collect::<Vec<_>>().concat()).unwrap();
+    let address = cluster.members[0].connect().stream().peer_addr().unwrap().to_string();
+    let file = gridkv_tests::data::utf8(&file);
+    let output = gridkv_tests::server::run_cli(&["import", file, "--node", &address]);
+    output.assert_code(1);
+    assert!(output.stdout.contains("evicted by the node"), "{output:?}");
+}

@@ -76,9 +76,20 @@ impl Coordinator {
             return Some(OpError::ClocksUnheard);
         }
         self.skew_error(now).or_else(|| {
-            let next = self.clock.peek(now.wall).timestamp.wall();
-            (next > now.wall + self.config.drift_max).then_some(OpError::VersionsAhead)
+            let next = self.clock.peek(now.wall).timestamp;
+            self.clock.check(next, now.wall).is_err().then_some(OpError::VersionsAhead)
         })
+    }
+
+    /// Like [`Coordinator::clock_error`], for a version that all members must exceed afterwards. The clock may have
+    /// been changed while the node was cut off, so a majority must have replied recently.
+    pub fn cutoff_error(&self, now: Now) -> Option<OpError> {
+        let members =
+            || self.view.iter().flat_map(|it| it.topology.active_members()).map(Member::node);
+        let is_known =
+            |node: &NodeId| self.skew.has_replied_within(*node, now.at, 2 * QUERY_INTERVAL);
+        let is_recent = 1 + members().filter(is_known).count() >= majority(members().count());
+        self.clock_error(now).or_else(|| (!is_recent).then_some(OpError::ClocksUnheard))
     }
 
     /// Returns an error if this node's clock differs from most others by more than the allowed drift.

@@ -22,7 +22,7 @@ impl Coordinator {
             self.start_quiet_period(now, &view);
         }
         // New writes must be newer than the last flush.
-        self.clock.advance_past(view.topology.flushes.latest().timestamp);
+        self.clock.advance_past_cutoff(view.topology.flushes.latest().timestamp);
         let view = Rc::new(view);
         let previous = self.view.replace(Rc::clone(&view));
         if let Some(local) = view.local {

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::proposal::Proposal;
-use super::{CHANGE_TIMEOUT, ChangeRequest, Consensus, FREEZE_TIME, PROPOSAL_TIMEOUT};
+use super::{CHANGE_TIMEOUT, ChangeRequest, Consensus, FREEZE_TIME};
 use crate::model::Timestamp;
 use crate::model::time::Instant;
 use crate::topology::{Epoch, Refusal};
@@ -81,8 +81,8 @@ impl Proposal {
     pub(super) fn pending_cutoff(&self) -> Option<Timestamp> {
         // A member that has promised accepts no writes until its clock has passed the other
         // members' clocks at the time of the promise.
-        let are_all_frozen =
-            !self.has_promise_timed_out && self.context.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
+        let are_all_frozen = !self.has_promise_timed_out
+            && self.context.drift_max + self.context.timeout <= FREEZE_TIME;
         let is_pending = self.change.is_flush() && !are_all_frozen;
         is_pending.then_some(Timestamp(self.value.flush_timestamp()))
     }

@@ -122,7 +122,7 @@ impl Consensus {
             self.on_removed(now, previous, topology);
         }
         self.proposal = None;
-        self.backoff_until = None;
+        (self.backoff_until, self.slowdown, self.aborted_ballot) = (None, 1, None);
         self.must_freeze = FlushScope::NONE;
         self.freeze = None;
         self.listening = None;

@@ -78,7 +78,9 @@ use self::joining::{JoinClaim, initial_topology};
 use self::proposal::{Promise, Proposal};
 use self::proposer::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
-use super::{Change, DecodeError, Epoch, FlushScope, Member, Refusal, Survey, Topology};
+use super::{
+    Change, DecodeError, Epoch, FREEZE_TIME, FlushScope, Member, Refusal, Survey, Topology,
+};
 use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
@@ -93,10 +95,10 @@ pub const LISTEN_TIME: Duration = Duration::from_millis(1_500);
 /// Number of intervals into which the listening time is divided, so that a process pause counts as
 /// only one.
 const LISTEN_INTERVAL_COUNT: u32 = 10;
-/// Time for which a member accepts no writes after promising a flush.
-pub const FREEZE_TIME: Duration = Duration::from_secs(2);
 /// Timeout for one proposal, covering both phases.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(800);
+/// That timeout and the backoff grow up to this factor while slow disks or links make proposals fail.
+const SLOWDOWN_MAX: u32 = 8;
 /// Time for which a flush waits for promises from all members before settling for a majority.
 const PROMISE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Minimum backoff after seeing another member's ballot; random jitter adds up to as much again.
@@ -194,6 +196,10 @@ pub struct Consensus {
     retry_at: Option<Instant>,
     /// End of the backoff for another member's proposal. Cleared early if a value is learned.
     backoff_until: Option<Instant>,
+    /// The factor for the timeout and the backoff of proposals in this epoch.
+    slowdown: u32,
+    /// The last proposal that has been aborted, until a late reply shows that it needed more time.
+    aborted_ballot: Option<Ballot>,
     /// The slots that the next proposal must freeze because it completes an accepted flush.
     must_freeze: FlushScope,
     freeze: Option<Freeze>,
@@ -264,6 +270,8 @@ impl Consensus {
             flushes: Vec::new(),
             retry_at: None,
             backoff_until: None,
+            slowdown: 1,
+            aborted_ballot: None,
             must_freeze: FlushScope::NONE,
             freeze: None,
             has_restarted,
@@ -463,6 +471,7 @@ impl Consensus {
         if change.is_flush() {
             self.start_freeze(now, scope);
         }
+        self.back_off(now, ballot);
         self.persist();
         self.respond(reply_to, Response::Accepted { voter: self.local.member.id, ballot });
         // The proposer may crash before it has notified any learner.

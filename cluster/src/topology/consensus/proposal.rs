@@ -8,16 +8,17 @@
 //!   proposed in preference to any other.
 //! - A flush is chosen only after a majority of the voters have frozen writes and reported their
 //!   clocks.
+//! - No cutoff follows a clock that is far ahead, because all members would reject writes until then.
 //! - A change is chosen when majorities of both the old and the new voters have accepted it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::PROMISE_TIMEOUT;
 use super::acceptor::Ballot;
 use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
-use crate::model::time::Instant;
+use super::{CHANGE_TIMEOUT, PROMISE_TIMEOUT};
+use crate::model::time::{Instant, WallTime};
 use crate::model::{NodeId, Timestamp};
 use crate::topology::replica_set::majority;
 use crate::topology::{Change, FlushScope, Member, Topology};
@@ -50,6 +51,8 @@ pub(super) struct ProposalContext {
     pub(super) ballot: Ballot,
     pub(super) started_at: Timestamp,
     pub(super) deadline: Instant,
+    /// The time from its start until the deadline.
+    pub(super) timeout: Duration,
     /// Maximum clock offset between two members.
     pub(super) drift_max: Duration,
     /// Number of queued change requests, of which the first is proposed. Without any, the proposal
@@ -171,12 +174,14 @@ impl Proposal {
         if !self.awaits_extra_promises() || !is_majority(self.base.voters(), has_promised) {
             return Progress::Pending;
         }
-        let drift_bound = self.context.started_at.wall() + self.context.drift_max;
-        let cutoff_bound = Timestamp(self.base.flush_timestamp()).wall() + PROMISE_TIMEOUT;
-        let clock_bound = Timestamp::from_wall(drift_bound.max(cutoff_bound)).0;
         self.has_promise_timed_out = true;
-        self.promises.values_mut().for_each(|it| it.latest = it.latest.max(clock_bound));
         self.select_value()
+    }
+
+    /// Returns the latest time that the versions of a member with a correct clock may have had at the start.
+    fn clock_bound(&self) -> WallTime {
+        let drift_bound = self.context.started_at.wall() + self.context.drift_max;
+        drift_bound.max(Timestamp(self.base.flush_timestamp()).wall() + PROMISE_TIMEOUT)
     }
 
     /// Returns true while the proposal waits for more promises than a majority.
@@ -197,8 +202,8 @@ impl Proposal {
             self.is_own_request = false;
             let applies = self.set_change(highest);
             assert!(applies, "a promised change is valid");
-        } else {
-            self.raise_cutoff();
+        } else if self.change.is_flush() && !self.raise_cutoff() {
+            return Progress::Pending;
         }
         self.is_accepting = true;
         Progress::Promised
@@ -222,12 +227,24 @@ impl Proposal {
 
     /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
     /// every write that they have accepted, and they accept no more until the decision is known.
-    fn raise_cutoff(&mut self) {
-        let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
-        if self.change.is_flush() {
-            // This fails only if a member has reported a clock that is out of range.
-            self.set_change(self.change.not_before(latest.saturating_add(1)));
+    ///
+    /// A member whose clock is far ahead counts as unreachable. Returns false if no majority remains.
+    fn raise_cutoff(&mut self) -> bool {
+        let limit = self.clock_bound() + self.context.drift_max + CHANGE_TIMEOUT;
+        let is_plausible = |promise: &Promise| Timestamp(promise.latest).wall() <= limit;
+        if !is_majority(self.base.voters(), |node| {
+            self.promises.get(node).is_some_and(is_plausible)
+        }) {
+            return false;
         }
+        self.has_promise_timed_out |= !self.promises.values().all(is_plausible);
+        let unreachable =
+            self.has_promise_timed_out.then(|| Timestamp::from_wall(self.clock_bound()).0);
+        let reported = self.promises.values().filter(|it| is_plausible(it)).map(|it| it.latest);
+        let latest = reported.chain(unreachable).max().unwrap_or(0);
+        // This fails only if the clocks are out of range.
+        self.set_change(self.change.not_before(latest.saturating_add(1)));
+        true
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId) -> Progress {
@@ -253,7 +270,6 @@ fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId)
 mod tests {
     use super::Progress::{Chosen, MustFreeze, Pending, Promised};
     use super::*;
-    use crate::model::time::WallTime;
     use crate::topology::FLUSH_TIMESTAMP_MAX;
     use crate::topology::tests::{member, topology};
 
@@ -318,6 +334,7 @@ mod tests {
             [(FLUSH_TIMESTAMP_MAX - 1, FLUSH_TIMESTAMP_MAX), (FLUSH_TIMESTAMP_MAX, 7)]
         {
             let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
+            proposal.context.started_at = Timestamp(latest);
             for number in 1..=3 {
                 proposal.on_promise(NodeId(number), Promise { latest, ..empty_promise() });
             }
@@ -423,6 +440,22 @@ mod tests {
             proposal.on_promise(NodeId(3), Promise { latest, ..empty_promise() });
             assert_eq!(proposal.on_promise_timeout(), Promised);
             assert_eq!(proposal.value.flush_timestamp(), cutoff);
+        }
+    }
+
+    #[test]
+    fn cutoff_follows_no_clock_that_is_far_ahead() {
+        let at = |millis| Timestamp::from_wall(WallTime::from_millis(millis)).0;
+        for (second, progress) in [(10_000, Promised), (3_600_000, Pending)] {
+            let mut proposal = proposal(&topology(3, 3), &Change::Flush { timestamp: 7, node: 1 });
+            proposal.context.started_at = Timestamp(at(10_000));
+            proposal.context.drift_max = Duration::from_millis(500);
+            let mut promise = |node, millis| {
+                proposal.on_promise(NodeId(node), Promise { latest: at(millis), ..empty_promise() })
+            };
+            assert_eq!([promise(1, 9_000), promise(2, second)], [Pending, Pending]);
+            assert_eq!(promise(3, 3_600_000), progress);
+            assert!(progress == Pending || proposal.value.flush_timestamp() == at(10_500) + 1);
         }
     }
 

@@ -11,7 +11,7 @@ use super::request::Request;
 use super::update::{Stamp, Step, TopologyUpdate};
 use super::{
     CHANGE_TIMEOUT, ChangeRequest, Consensus, ConsensusOutput, Failure, PROMISE_TIMEOUT,
-    PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, QUEUE_LEN_MAX, Tag,
+    PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, QUEUE_LEN_MAX, SLOWDOWN_MAX, Tag,
 };
 use crate::model::time::Instant;
 use crate::model::{MemberId, NodeId, Timestamp};
@@ -89,11 +89,13 @@ impl Consensus {
             }
             return;
         };
+        let timeout = PROPOSAL_TIMEOUT * self.slowdown;
         let context = ProposalContext {
             base_stamp: self.stamp,
             ballot,
             started_at,
-            deadline: now + PROPOSAL_TIMEOUT,
+            deadline: now + timeout,
+            timeout,
             drift_max: self.local.drift_max,
             queue_len: self.queue.len(),
             frozen: self.must_freeze.union(FlushScope::of(&change, &base)),
@@ -137,7 +139,7 @@ impl Consensus {
     pub(super) fn back_off(&mut self, now: Instant, ballot: Ballot) {
         if ballot.proposer != self.local.member.id {
             let delay = PROPOSER_BACKOFF + PROPOSER_BACKOFF.mul_f64(self.rng.f64());
-            self.backoff_until = Some(now + delay);
+            self.backoff_until = Some(now + delay * self.slowdown);
         }
     }
 
@@ -199,12 +201,16 @@ impl Consensus {
     }
 
     /// Returns the proposal with this ballot and the voter's node number. A non-member has no vote,
-    /// even at the address of a former member, which may have voted differently.
+    /// even at the address of a former member, which may have voted differently. A late vote gives
+    /// later proposals more time.
     pub(super) fn proposal_for(
         &mut self,
         voter: u64,
         ballot: Ballot,
     ) -> Option<(&mut Proposal, NodeId)> {
+        if self.aborted_ballot.take_if(|it| *it == ballot).is_some() {
+            self.slowdown = SLOWDOWN_MAX.min(2 * self.slowdown);
+        }
         let proposal = self.proposal.as_mut()?;
         let member = proposal.value.member(MemberId(voter));
         let node = member.or_else(|| proposal.base.member(MemberId(voter)))?.node();
@@ -285,7 +291,10 @@ impl Consensus {
 
     /// Aborts the current proposal. The change request is retried until it times out.
     pub(super) fn abort_proposal(&mut self, now: Instant, refusal: Refusal) {
-        self.proposal = None;
+        let aborted = self.proposal.take().map(|it| it.context);
+        // Replies also follow a proposal that was preempted at once.
+        let has_lasted = |it: &ProposalContext| now + it.timeout / 2 >= it.deadline;
+        self.aborted_ballot = aborted.filter(has_lasted).map(|it| it.ballot);
         if self.queue.front().is_some_and(|it| it.deadline <= now) {
             self.finish_first_request(Err(refusal));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::consensus::FREEZE_TIME;
+use gridkv_cluster::topology::FREEZE_TIME;
 use gridkv_cluster::topology::{FlushScope, Flushes, Survey};
 use gridkv_cluster::{Instant, Now, Version};
 
@@ -63,9 +63,7 @@ impl Replication {
     /// Fails unless the clock is known to be right. All members must issue later versions, so a cutoff in the
     /// future would stop their writes until then.
     pub fn flush_version(&mut self, now: Now) -> Result<Version, OpError> {
-        let error = self.coordinator.clock_error(now);
-        // The previous flush may have advanced the versions.
-        match error.filter(|it| *it != OpError::VersionsAhead) {
+        match self.coordinator.cutoff_error(now) {
             Some(error) => Err(error),
             None => Ok(self.next_version(now)),
         }

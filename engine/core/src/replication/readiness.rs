@@ -79,6 +79,12 @@ impl Replication {
         self.coordinator.skew_error(now).is_some()
     }
 
+    /// Returns true if this node rejects writes because of its clock, or of versions from a time when that was wrong.
+    pub fn has_clock_fault(&self, now: Now) -> bool {
+        self.has_wrong_clock(now)
+            || self.coordinator.clock_error(now) == Some(OpError::VersionsAhead)
+    }
+
     /// Returns true if other nodes may not know yet that this node has started. If another node
     /// were stopped now, they might not find a quorum. Also true while its slots elect their leaders.
     pub fn is_recently_started(&self, now: Now) -> bool {

@@ -159,7 +159,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
     let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
     let is_catching_up = host.replication().is_some_and(Replication::is_behind);
     let now = host.state().time();
-    let has_wrong_clock = host.replication().is_some_and(|it| it.has_wrong_clock(now));
+    let has_wrong_clock = host.replication().is_some_and(|it| it.has_clock_fault(now));
     let is_unreliable = has_failed
         || has_wrong_clock
         || is_catching_up
@@ -169,7 +169,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
     [
         has_failed.then_some(Report::LOG_FAILED),
         shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
-        has_wrong_clock.then_some("its clock differs from those of the other members"),
+        has_wrong_clock.then_some("its clock is or was too far from those of the other members"),
         warning,
         is_catching_up.then_some("it is catching up"),
         is_unreliable.then_some(Report::UNRELIABLE),

@@ -117,18 +117,22 @@ impl Client {
         stamp == self.data_stamp || (self.is_durable && stamp.is_empty())
     }
 
-    /// Returns the ID of the server's process, and the number of keys that it has evicted.
-    pub(super) fn evictions(&mut self) -> Result<(String, u64)> {
-        let reply = self.call(0, &[b"INFO", b"server", b"stats"])?;
+    /// Returns the number of keys that the server has evicted, and that of each other reachable member of its
+    /// cluster, by the IDs of their processes.
+    pub(super) fn evictions(&mut self) -> Result<BTreeMap<String, u64>> {
+        let reply = self.call(0, &[b"INFO", b"server", b"stats", b"members"])?;
         let info = reply.as_ref().map(text_of).unwrap_or_default();
-        let count = info_field(&info, "evicted_keys").and_then(|it| it.parse().ok()).unwrap_or(0);
-        Ok((info_field(&info, "run_id").unwrap_or_default().to_owned(), count))
+        let own = info_field(&info, "run_id").zip(info_field(&info, "evicted_keys"));
+        let others =
+            info.lines().filter_map(|it| it.strip_prefix("evicted_keys_")?.split_once(':'));
+        let parse = |(run, count): (&str, &str)| Some((run.to_owned(), count.parse().ok()?));
+        Ok(own.into_iter().chain(others).filter_map(parse).collect())
     }
 
     /// Returns a text that changes if the server may have lost writes, in a restart or by eviction. An import
     /// can be resumed only while it is the same.
     pub(super) fn loss_stamp(&mut self) -> Result<String> {
-        let (_, evicted_count) = self.evictions()?;
+        let evicted_count = self.evictions()?.into_values().fold(0, u64::saturating_add);
         Ok(format!("{} {evicted_count}", self.data_stamp))
     }
 

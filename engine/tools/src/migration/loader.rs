@@ -131,14 +131,17 @@ impl Loader {
             batch_bytes: 0,
             evictions: BTreeMap::new(),
         };
-        loader.check_evictions().map(|()| loader)
+        loader.evictions = loader.client.evictions()?;
+        Ok(loader)
     }
 
-    /// Counts the keys that the node has evicted since the previous call as skipped.
+    /// Counts the keys that any member of the target has evicted since the previous call as skipped.
     pub fn check_evictions(&mut self) -> Result {
-        let (run, count) = self.client.evictions()?;
-        if let Some(before) = self.evictions.insert(run, count).filter(|it| count > *it) {
-            *self.report.skipped.entry(EVICTED.to_owned()).or_default() += count - before;
+        for (run, count) in self.client.evictions()? {
+            let before = self.evictions.insert(run, count).unwrap_or(0);
+            if count > before {
+                *self.report.skipped.entry(EVICTED.to_owned()).or_default() += count - before;
+            }
         }
         Ok(())
     }

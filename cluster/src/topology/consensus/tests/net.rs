@@ -168,6 +168,15 @@ impl Net {
         }
     }
 
+    /// Delivers the packets that have been sent so far, after `delay`.
+    pub(super) fn deliver_after(&mut self, delay: Duration) {
+        let (sent, end) = (std::mem::take(&mut self.packets), self.now + delay);
+        while self.now < end {
+            self.step();
+        }
+        sent.into_iter().for_each(|it| self.deliver(it));
+    }
+
     pub(super) fn run(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.now < end {

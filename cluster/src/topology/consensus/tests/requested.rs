@@ -110,8 +110,28 @@ fn flush_ignores_a_clock_wrong_by_hours() {
     net.isolated.push(member(3).address);
     net.latest = Timestamp::from_wall(net.wall() + Duration::from_secs(3_600)).0;
     net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 77, node: 1 }));
-    net.run(Duration::from_secs(1));
-    assert_eq!(net.done, [(Tag(1), Err(Failure::Unknown(Refusal::ClocksApart)))]);
+    net.run(Duration::from_secs(10));
+    assert_eq!(net.done, [(Tag(1), Err(Failure::Refused(Refusal::NoMajority)))]);
+    assert!(net.node(1).current().unwrap().flush_timestamp() == 0 && !net.node(2).is_frozen());
+}
+
+/// The two phases take longer than the first timeout of a proposal.
+#[test]
+fn flush_ends_on_slow_links() {
+    for (delay_ms, is_third_silent) in
+        (100..=500).step_by(50).flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut net = Net::new(3);
+        net.isolated.extend(is_third_silent.then_some(member(3).address));
+        net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 77, node: 1 }));
+        (0..30_000 / delay_ms).for_each(|_| net.deliver_after(Duration::from_millis(delay_ms)));
+        let is_flushed =
+            |node: &Consensus| node.current().unwrap().flush_timestamp() > 0 && !node.is_frozen();
+        assert!(
+            is_flushed(net.node(1)) && is_flushed(net.node(2)),
+            "{delay_ms} ms, {is_third_silent}"
+        );
+    }
 }
 
 /// The node requests the same change repeatedly.

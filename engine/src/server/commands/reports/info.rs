@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::wire::VERSION_EVICTIONS;
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::exec::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
@@ -68,6 +70,15 @@ pub(crate) async fn info(call: TaskCall) -> Result {
             }
             let _ = write!(report, "# {title}\r\n");
             write(&mut report, &call, &data);
+        }
+    }
+    // It waits for the other members, so not even `all` includes it.
+    if requested.iter().any(|section| section == "members") {
+        report.push_str(if report.is_empty() { "# Members\r\n" } else { "\r\n# Members\r\n" });
+        for reply in call.call_others(&Call::Evictions, VERSION_EVICTIONS).await {
+            if let CallReply::Evictions { run_id, count } = reply {
+                field(&mut report, &format!("evicted_keys_{}", run_id.escape_default()), count);
+            }
         }
     }
     call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
