@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::error::Error;
@@ -46,7 +46,7 @@ pub(crate) trait Plugin: Send + Sync {
     fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError>;
 
     /// Applies new values of the options `names` before the cores adopt `settings`. An error has
-    /// the index of the rejected option and the reason.
+    /// the index of the rejected option and the reason. If `acl_file` is among them, it is read again.
     fn reconfigure<'a>(
         &self,
         _handle: &'a Handle,
@@ -61,10 +61,13 @@ pub(crate) trait Plugin: Send + Sync {
         None
     }
 
-    /// Reads `acl_file` again.
-    fn reload_users(&self, _node: &Node) -> Result<(), String> {
-        Ok(())
+    /// Returns the values that the node itself has written to its configuration file since the last call.
+    fn take_rewritten(&self, _node: &Node) -> Vec<(&'static str, String)> {
+        Vec::new()
     }
+
+    /// Reports that a reload of the configuration has changed the options `names`.
+    fn on_reloaded(&self, _node: &Node, _names: &[&'static str]) {}
 
     /// Returns further metrics, in the Prometheus text format.
     fn metrics<'a>(&self, _handle: &'a Handle) -> BoxFuture<'a, Result<String, Error>> {
@@ -113,6 +116,8 @@ pub(super) struct ApiState {
     pub(super) single_flight: SingleFlight,
     pub(super) keyspaces: Keyspaces,
     pub(super) lines: Lines,
+    /// The configuration as it was last loaded.
+    pub(super) loaded_config: Mutex<Config>,
 }
 
 /// Opens everything that the layers above the runtime keep in a node.
@@ -126,7 +131,14 @@ pub(crate) fn open_resources(
     let mut resources = plugin.open(config, layout, data, now)?;
     let snapshots = Arc::new(Snapshots::new(data, now, config)?);
     let (single_flight, keyspaces, lines) = Default::default();
-    resources.state.push(Arc::new(ApiState { plugin, single_flight, keyspaces, lines }));
+    let loaded_config = Mutex::new(config.clone());
+    resources.state.push(Arc::new(ApiState {
+        plugin,
+        single_flight,
+        keyspaces,
+        lines,
+        loaded_config,
+    }));
     resources.state.push(Arc::<Snapshots>::clone(&snapshots));
     resources.background.push(snapshots);
     Ok(resources)

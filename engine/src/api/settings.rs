@@ -61,7 +61,7 @@ impl From<Error> for ReconfigureError {
 
 impl Handle {
     /// Returns the options in effect, of which every core has a copy.
-    async fn current_settings(&self) -> Result<Config, Error> {
+    pub(crate) async fn current_settings(&self) -> Result<Config, Error> {
         self.caller().on_core(0, |state: &mut CoreState| state.settings.clone()).await
     }
 
@@ -108,13 +108,13 @@ pub struct ReloadReport {
 }
 
 impl Engine {
-    /// Applies the options in `config` that have changed and can be set at run time. Also reloads
-    /// the ACL file and the cluster secret file. TLS certificates are reloaded automatically.
+    /// Applies the options in `config` that have changed since the start or the last reload, and can be set at run
+    /// time. The others keep what `CONFIG SET` has given them. Also reloads the ACL file and the cluster secret file.
+    /// TLS certificates are reloaded automatically.
     ///
     /// # Errors
     ///
-    /// Returns a one-line message. If it names an option with an invalid value, no option was
-    /// changed. If it describes a problem with the ACL file, the users are unchanged.
+    /// Returns a one-line message that names an invalid option or file. Nothing has changed.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
         let current = block_on(handle.current_settings()).map_err(|error| error.to_string())?;
@@ -126,29 +126,42 @@ impl Engine {
         {
             config.set(name, &value).map_err(|error| error.to_string())?;
         }
+        let state = ApiState::of(handle.node());
+        let mut loaded = state.loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, value) in state.plugin.take_rewritten(handle.node()) {
+            loaded.set(name, &value).expect("the value was already validated");
+        }
+        // The new file may be meant to replace the password, and is not read before a restart.
+        let keeps_password = config.acl_file != current.acl_file && config.password.is_empty();
         let mut report = ReloadReport::default();
         let mut changes = OptionChanges::new();
         for option in OPTIONS {
-            let (old, new) = (current.text(option.name), config.text(option.name));
-            if old == new {
+            let new = config.text(option.name);
+            let is_dynamic = DYNAMIC_OPTIONS.contains(&option.name);
+            if new == current.text(option.name) || (is_dynamic && new == loaded.text(option.name)) {
                 continue;
             }
-            if DYNAMIC_OPTIONS.contains(&option.name) {
+            if is_dynamic && !(option.name == "password" && keeps_password) {
                 report.changed.push(option.name);
                 changes.push((option.name, new.unwrap_or_default()));
             } else {
                 report.needs_restart.push(option.name);
             }
         }
-        handle.reconfigure_blocking(&changes)?;
-        // The path is unchanged, but the file may contain different secrets.
+        // These paths are unchanged, but the files may have other contents.
         let secret = &config.cluster.secret;
         if secret.starts_with("file:") && *secret == current.cluster.secret {
-            handle.reconfigure_blocking(&vec![("cluster_secret", secret.clone())])?;
+            changes.push(("cluster_secret", secret.clone()));
         }
-        if config.acl_file.is_some() && config.acl_file == current.acl_file {
-            ApiState::of(handle.node()).plugin.reload_users(handle.node())?;
+        if config.acl_file == current.acl_file && config.acl_file.is_some() {
+            changes.extend(config.text("acl_file").map(|path| ("acl_file", path)));
         }
+        handle.reconfigure_blocking(&changes)?;
+        state.plugin.on_reloaded(handle.node(), &report.changed);
+        if keeps_password {
+            config.password.clone_from(&loaded.password);
+        }
+        *loaded = config;
         Ok(report)
     }
 
@@ -167,15 +180,6 @@ fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
         (Config { durability: initial.durability, ..requested.clone() }).check_backend()
     {
         return Some(error.to_string());
-    }
-    // The next start would refuse these settings, or change them.
-    let mut restarted = requested.clone();
-    match restarted.set_retention(initial.retention) {
-        Err(error) => return Some(error.to_string()),
-        Ok(()) if restarted.eviction != requested.eviction => {
-            return Some("a cache must evict".to_owned());
-        }
-        Ok(()) => {}
     }
     if requested.cluster.has_read_leases
         && requested.cluster.request_timeout <= requested.cluster.clock_drift_max
@@ -220,23 +224,6 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cache_keeps_its_limit_and_a_policy() {
-        let engine = Engine::builder()
-            .cores(1)
-            .storage("cache")
-            .set("max_memory", "8MiB")
-            .unwrap()
-            .open()
-            .unwrap();
-        let set = |name, value: &str| {
-            engine.handle().reconfigure_blocking(&vec![(name, value.to_owned())])
-        };
-        assert!(set("max_memory", "0").is_err() && set("eviction", "noeviction").is_err());
-        assert_eq!((set("max_memory", "9MiB"), set("eviction", "lru")), (Ok(()), Ok(())));
-        engine.shutdown().unwrap();
-    }
 
     #[test]
     fn reload_applies_the_changeable_options() {

@@ -160,8 +160,12 @@ impl Plugin for ServerPlugin {
         node.is_replicated().then_some(&ClusterOps)
     }
 
-    fn reload_users(&self, node: &Node) -> Result<(), String> {
-        node.server().users.reload()
+    fn take_rewritten(&self, node: &Node) -> Vec<(&'static str, String)> {
+        node.server().config_overrides.take_written()
+    }
+
+    fn on_reloaded(&self, node: &Node, names: &[&'static str]) {
+        node.server().config_overrides.forget(names);
     }
 
     fn metrics<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<String, Error>> {
@@ -201,6 +205,9 @@ async fn reconfigure(
             "the cluster defines the default user; change it with ACL SETUSER".to_owned(),
         ));
     }
+    if let Some(at) = position_of("acl_file") {
+        node.server().users.check_files().map_err(|reason| (at, reason))?;
+    }
     if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
         let credentials =
             reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
@@ -212,15 +219,20 @@ async fn reconfigure(
             .await
             .map_err(|it| (at, it.to_string()))?;
     }
-    if position_of("password").is_some() {
-        if node.cluster_node().is_some_and(|it| it.uses_client_password(&settings.cluster)) {
-            tracing::warn!(
-                "cluster nodes authenticate each other with the old password until all have \
-                 restarted: set cluster-secret to the new and the old one on all nodes before you \
-                 restart any"
-            );
-        }
-        node.server().users.set_password(&settings.password);
+    let password = position_of("password").map(|_| settings.password.as_str());
+    if password.is_some()
+        && node.cluster_node().is_some_and(|it| it.uses_client_password(&settings.cluster))
+    {
+        tracing::warn!(
+            "cluster nodes authenticate each other with the old password until all have \
+             restarted: set cluster-secret to the new and the old one on all nodes before you \
+             restart any"
+        );
+    }
+    if let Some(at) = position_of("acl_file") {
+        node.server().users.reload_with(password).map_err(|reason| (at, reason))?;
+    } else if let Some(password) = password {
+        node.server().users.set_password(password);
     }
     if settings.durability != Durability::Commit
         && settings.is_on_disk()

@@ -8,20 +8,34 @@ use std::sync::{Mutex, PoisonError};
 use gridkv_storage::atomic_file::{Access, replace};
 use toml_edit::{DocumentMut, Value};
 
+use crate::api::settings::OptionChanges;
+
 /// The options changed since startup, with their values as text.
 #[derive(Debug, Default)]
-pub(crate) struct ConfigOverrides(Mutex<BTreeMap<&'static str, String>>);
+pub(crate) struct ConfigOverrides {
+    changed: Mutex<BTreeMap<&'static str, String>>,
+    /// Those of the last rewrite, until a reload takes them.
+    written: Mutex<OptionChanges>,
+}
 
 impl ConfigOverrides {
     pub(crate) fn record(&self, changes: &[(&'static str, String)]) {
-        let mut overrides = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         overrides.extend(changes.iter().cloned());
+    }
+
+    /// Forgets the options that the file has changed since.
+    pub(crate) fn forget(&self, names: &[&'static str]) {
+        self.changed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|name, _| !names.contains(name));
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
     /// The file is replaced atomically and durably.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
-        let overrides = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
         let mut document: DocumentMut = text.parse().map_err(|error| error_text(&error))?;
@@ -34,7 +48,15 @@ impl ConfigOverrides {
         }
         // Keep the permissions of the old file, because it may contain a password.
         replace(file, ".new", Access::Inherited, document.to_string().as_bytes())
-            .map_err(|error| error_text(&error.source))
+            .map_err(|error| error_text(&error.source))?;
+        *self.written.lock().unwrap_or_else(PoisonError::into_inner) =
+            overrides.clone().into_iter().collect();
+        Ok(())
+    }
+
+    /// Returns what the last rewrite has put into the file, so that a reload notices the next change of it.
+    pub(crate) fn take_written(&self) -> OptionChanges {
+        std::mem::take(&mut self.written.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -55,6 +77,7 @@ mod tests {
         overrides.record(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
         overrides.record(&[("slowlog_len", "7".to_owned())]);
         overrides.write(&file).unwrap();
+        assert_eq!([overrides.take_written().len(), overrides.take_written().len()], [2, 0]);
         let rewritten = std::fs::read_to_string(&file).unwrap();
         assert!(rewritten.starts_with("# mine\n") && rewritten.contains("# enough"), "{rewritten}");
         let mut config = Config::default();

@@ -316,3 +316,34 @@ fn refusals_cannot_flood_the_log() {
     assert!(program.lines.len() < 100, "{} lines", program.lines.len());
     assert!(program.lines.iter().all(|line| line.len() < 1_000));
 }
+
+/// A reload changes what the configuration has changed, all at once or not at all.
+#[test]
+fn reload_never_opens_the_node() {
+    let (_root, file) = acl_file("");
+    let options = |password: &str, file: &std::path::Path| {
+        let mut options = Config::default();
+        let path = file.to_str().unwrap();
+        let shape = [("cores", "1"), ("storage", "memory"), ("listen", "127.0.0.1:0")];
+        for (name, value) in shape.into_iter().chain([("acl_file", path), ("password", password)]) {
+            options.set(name, value).unwrap();
+        }
+        options
+    };
+    let node = Node::open(Engine::builder().config(options("", &file)));
+    let is_open = || node.connect().cmd("PING") == simple("PONG");
+    node.connect().cmd_ok("CONFIG SET requirepass set");
+    assert_eq!(node.engine().reload(&options("", &file)).unwrap().changed, [""; 0]);
+    assert!(!is_open(), "an unchanged file");
+
+    node.engine().reload(&options("option", &file)).unwrap();
+    let other = node.engine().reload(&options("", &file.with_extension("new"))).unwrap();
+    assert!(other.needs_restart.contains(&"password") && !is_open(), "a file that is not read yet");
+    std::fs::write(&file, "user default on >file +@typo").unwrap();
+    assert_contains(&node.engine().reload(&options("", &file)).unwrap_err(), &["acl_file"]);
+    node.connect().cmd_ok("AUTH option");
+    std::fs::write(&file, "user default on >file +@all").unwrap();
+    assert_eq!(node.engine().reload(&options("", &file)).unwrap().changed, ["password"]);
+    node.connect().cmd_ok("AUTH file");
+    assert!(!is_open());
+}

@@ -224,9 +224,12 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
 pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     let node = call.handle.node();
     let no_file = || Failure::text("ERR The server is running without a config file");
-    let written =
-        node.server().config_overrides.write(node.config.file.as_ref().ok_or_else(no_file)?);
-    written.map_err(|reason| Failure::text(format!("ERR Rewriting config file: {reason}")))?;
+    let file = node.config.file.as_ref().ok_or_else(no_file)?;
+    let fail = |reason: String| Failure::text(format!("ERR Rewriting config file: {reason}"));
+    // A running cache can do without a limit, but the next start would refuse the file.
+    let mut settings = call.handle.current_settings().await?;
+    settings.set_retention(node.config.retention).map_err(|error| fail(error.to_string()))?;
+    node.server().config_overrides.write(file).map_err(fail)?;
     call.reply_ok();
     Ok(())
 }

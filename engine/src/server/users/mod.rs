@@ -216,12 +216,24 @@ impl Users {
     /// Reloads the ACL file atomically. The resulting users are the same as after a restart with
     /// this file and the currently configured password.
     pub(crate) fn reload(&self) -> Result<(), String> {
+        self.reload_with(None)
+    }
+
+    /// Like [`Users::reload`], and changes the configured password in the same step.
+    pub(crate) fn reload_with(&self, new_password: Option<&str>) -> Result<(), String> {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
-        let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        let password = new_password.map_or(*stored, configured_digest);
         self.files.main()?;
-        self.configure(with_default(self.files.read(*password)?.0, *password));
+        self.configure(with_default(self.files.read(password)?.0, password));
+        *stored = password;
         Ok(())
+    }
+
+    /// Fails if a reload would fail.
+    pub(crate) fn check_files(&self) -> Result<(), String> {
+        self.files.read(None).map(drop)
     }
 
     /// Writes all users to the ACL file.
