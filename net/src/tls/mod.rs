@@ -158,7 +158,14 @@ impl PemFiles {
             }
             None => builder.with_no_client_auth(),
         };
-        builder.with_single_cert(chain, key).map_err(|error| file_error(&self.certificate, error))
+        let config = builder.with_single_cert(chain, key);
+        let mut config = config.map_err(|error| file_error(&self.certificate, error))?;
+        if self.client_ca.is_some() {
+            // A resumed session does not verify the certificate again, so it would outlast its expiry.
+            config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+        }
+        Ok(config)
     }
 }
 

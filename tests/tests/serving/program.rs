@@ -337,6 +337,14 @@ fn unauthenticated_clients_leave_descriptors() {
     ];
     let (program, value) = (ServerProcess::spawn(command, &options), "v".repeat(200_000));
     let _idle: Vec<_> = (0..300).map(|_| program.connect()).collect();
+    let _incomplete: Vec<_> = (0..300)
+        .map(|_| {
+            let mut socket = std::net::TcpStream::connect(program.admin).unwrap();
+            // It may already have been evicted.
+            let _ = socket.write_all(b"GET /");
+            socket
+        })
+        .collect();
     let mut writer = program.connect();
     // Those that were evicted may not be closed yet.
     wait_for("a client is admitted", || {
@@ -411,6 +419,16 @@ fn rewritten_settings_survive_a_restart() {
     let without = ServerProcess::start(&[]);
     let error = without.connect().cmd_error("CONFIG REWRITE");
     assert_eq!(error, "ERR The server is running without a config file");
+}
+
+#[test]
+fn config_rewrite_keeps_a_cache_startable() {
+    let file = config_file("max_memory = \"8MiB\"\n").into_temp_path();
+    let options = ["--storage", "cache", "--config", file.to_str().unwrap()];
+    let program = ServerProcess::start(&options);
+    program.connect().cmd_ok("CONFIG SET maxmemory 0");
+    program.connect().assert_error("CONFIG REWRITE", "ERR Rewriting config file: max_memory");
+    assert_eq!(ServerProcess::start(&options).connect().cmd("PING"), simple("PONG"));
 }
 
 #[test]

@@ -321,3 +321,16 @@ fn tls_clients_discover_their_own_announced_address() {
     assert_eq!(flatten(&node.connect().cmd(&request.join(" "))), "plain.example 1");
     node.stop();
 }
+
+#[test]
+fn silent_connections_do_not_lock_out_certificate_holders() {
+    let authority = Authority::new();
+    authority.issue("app");
+    let node = authority.node_with(0, "required", &[("max_clients", "8")]);
+    let address = node.engine().tls_address().unwrap();
+    let _silent: Vec<_> = (0..20).map(|_| TcpStream::connect(address).unwrap()).collect();
+    let mut client = authority.client(&node, Some("app"));
+    check_reply(&mut client, &["PING"], "+PONG\r\n");
+    // A resumed session would not notice the expiry of its certificate.
+    assert_eq!(client.conn.tls13_tickets_received(), 0);
+}

@@ -99,7 +99,7 @@ impl PeerTransport {
 }
 
 /// Returns the limits for unauthenticated peers. The preamble and the handshake each get their own.
-pub(super) const fn pre_auth_limits(auth_timeout: Duration) -> PreAuthLimits {
+pub(super) fn pre_auth_limits(auth_timeout: Duration) -> PreAuthLimits {
     PreAuthLimits {
         count_max: 256,
         count_per_address: 128,
@@ -107,4 +107,5 @@ pub(super) const fn pre_auth_limits(auth_timeout: Duration) -> PreAuthLimits {
         first_bytes_timeout: Duration::from_millis(300),
         auth_timeout,
     }
+    .within_reserve()
 }

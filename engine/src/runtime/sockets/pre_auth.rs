@@ -27,6 +27,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Selects the /64 network of an IPv6 address.
 const IPV6_NETWORK_MASK: u128 = u128::MAX << 64;
 
+/// A pool of the admin or the cluster port may have one connection for this many descriptors of the process.
+const RESERVE_DIVISOR: u64 = 32;
+
 /// The limits of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreAuthLimits {
@@ -37,6 +40,18 @@ pub(crate) struct PreAuthLimits {
     /// Timeout for the first bytes when the listener is more than half full.
     pub(crate) first_bytes_timeout: Duration,
     pub(crate) auth_timeout: Duration,
+}
+
+impl PreAuthLimits {
+    /// Lowers the counts for a port other than the clients', whose connections must leave most of the reserved file
+    /// descriptors to the logs. That has no effect from a limit of 8,192 descriptors on.
+    pub(crate) fn within_reserve(self) -> Self {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let share =
+            limit.and_then(|it| usize::try_from(it / RESERVE_DIVISOR).ok()).unwrap_or(usize::MAX);
+        let count_max = self.count_max.min(share.max(4));
+        Self { count_max, count_per_address: self.count_per_address.min(count_max), ..self }
+    }
 }
 
 /// The source of a connection.

@@ -71,7 +71,7 @@ impl State {
 impl PreAuthClients {
     pub(super) fn new() -> Self {
         let state = State {
-            unauthenticated: PreAuth::new(LIMITS),
+            unauthenticated: PreAuth::new(LIMITS.within_reserve()),
             sockets: BTreeMap::new(),
             probes: BTreeSet::new(),
             requests: BTreeSet::new(),

@@ -1,5 +1,5 @@
 //! Handles [unauthenticated connections](crate::runtime::sockets::pre_auth): clients that have not
-//! logged in to a node that requires a password.
+//! logged in to a node that requires a password, or have not completed their TLS handshake.
 //!
 //! - They may use half of the client connections (`max_clients`), or of their file descriptors. When the node is at
 //!   `max_clients`, a new connection evicts an unauthenticated one.
@@ -21,7 +21,7 @@ use gridkv_storage::disk::DescriptorUse;
 use super::tls::HANDSHAKE_TIMEOUT;
 use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
 use crate::server::Server;
-use crate::server::session::{Client, Phase, Session};
+use crate::server::session::{Phase, Session};
 use crate::server::shared::CoreLoad;
 use crate::server::state::ServerState;
 
@@ -42,7 +42,7 @@ pub(crate) fn new_tracker() -> PreAuth<ConnectionId, Instant> {
 impl Server {
     /// Updates the accounting of unauthenticated clients after a session has been served.
     pub(crate) fn track_pre_auth(&mut self, session: &mut Session) {
-        let is_pre_auth = !session.client.is_authenticated;
+        let is_pre_auth = !session.client.is_authenticated || session.transport.is_handshaking();
         let bytes = if is_pre_auth { session.input.len() } else { 0 };
         self.pre_auth_bytes = self.pre_auth_bytes - session.transport.pre_auth_bytes + bytes;
         session.transport.pre_auth_bytes = bytes;
@@ -94,7 +94,8 @@ impl Server {
         if self.pre_auth_bytes > PRE_AUTH_BYTES_MAX {
             let message = "ERR too many bytes are buffered for unauthenticated clients";
             let (bytes, limit) = (self.pre_auth_bytes, PRE_AUTH_BYTES_MAX);
-            let count = self.disconnect_largest(bytes, limit, message, |it| !it.is_authenticated);
+            let count =
+                self.disconnect_largest(bytes, limit, message, |it| it.transport.is_pre_auth);
             self.unauthenticated.count_evictions(count);
         }
         let limit = state.settings.input_limit;
@@ -102,7 +103,8 @@ impl Server {
         if bytes > limit {
             let message = "ERR too many bytes of incomplete requests are buffered for all clients \
                            (input_limit)";
-            let count = self.disconnect_largest(bytes, limit, message, |it| it.is_authenticated);
+            let count =
+                self.disconnect_largest(bytes, limit, message, |it| !it.transport.is_pre_auth);
             tracing::warn!(count, "input_limit reached by incomplete requests: disconnecting");
         }
     }
@@ -114,9 +116,9 @@ impl Server {
         mut bytes: usize,
         limit: usize,
         message: &str,
-        is_selected: impl Fn(&Client) -> bool,
+        is_selected: impl Fn(&Session) -> bool,
     ) -> usize {
-        let sessions = self.sessions().filter(|it| is_selected(&it.client));
+        let sessions = self.sessions().filter(|it| is_selected(it));
         let sessions = sessions.filter(|it| it.phase == Phase::Serving && !it.input.is_empty());
         let sessions = sessions.filter(|it| !it.is_within_write());
         let mut largest: Vec<_> = sessions.map(|it| (it.input.len(), it.connection)).collect();
