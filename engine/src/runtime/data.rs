@@ -1,7 +1,6 @@
 //! The data directory of a node with an on-disk backend.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -23,8 +22,9 @@ pub(crate) struct DataDir {
     sync_method: SyncMethod,
     space: SharedSpace,
     is_member: bool,
-    /// True if the last attempt to record the progress has failed.
-    is_progress_unrecorded: AtomicBool,
+    is_standalone: bool,
+    /// See [`DataDir::problem`].
+    problem: Mutex<Option<String>>,
 }
 
 impl DataDir {
@@ -71,6 +71,9 @@ impl DataDir {
             );
         }
         let is_member = config.cluster.address.is_some() && was_member(&directory);
+        if config.accepts_loss {
+            directory.zero_unreadable_blocks()?;
+        }
         if is_member || config.accepts_loss {
             directory.replace_missing_shards()?;
         } else {
@@ -93,8 +96,9 @@ impl DataDir {
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        let (space, is_progress_unrecorded) = Default::default();
-        Ok(Self { directory, sync_method: method, space, is_member, is_progress_unrecorded })
+        let ((space, problem), is_standalone) =
+            (Default::default(), config.cluster.address.is_none());
+        Ok(Self { directory, sync_method: method, space, is_member, is_standalone, problem })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -139,13 +143,22 @@ impl DataDir {
 
     /// Records the progress of the shards in the manifest. Blocks on disk I/O.
     pub(crate) fn record_progress(&self) {
-        let result = self.directory.record_progress();
-        let had_failed = self.is_progress_unrecorded.swap(result.is_err(), Ordering::Relaxed);
-        if let Err(error) = result
-            && !had_failed
-        {
-            tracing::warn!(%error, "an older copy of a shard's files would go unnoticed");
+        let mut result = self.directory.record_progress();
+        // The catalog of a cluster replaces those files.
+        if self.is_standalone {
+            result = result.and_then(|()| self.directory.restore_node_files());
         }
+        let problem = result.err().map(|error| error.to_string());
+        let mut reported = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(problem) = problem.as_ref().filter(|_| reported.is_none()) {
+            tracing::error!(problem, "the next start may refuse the directory, or miss a loss");
+        }
+        *reported = problem;
+    }
+
+    /// Returns what was wrong with the node's own files when the progress was last recorded.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

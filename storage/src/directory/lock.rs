@@ -16,7 +16,11 @@ const PROCESS_ID_BYTES_MAX: u64 = 32;
 
 /// Holds the lock of a directory until it is dropped or the process exits.
 #[derive(Debug)]
-pub(super) struct Lock(File);
+pub(super) struct Lock {
+    file: File,
+    /// Locked too, because the file can be removed.
+    directory: File,
+}
 
 impl Lock {
     /// Locks an existing directory, and writes the process id into the lock file. Fails with
@@ -26,7 +30,17 @@ impl Lock {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(io("open", &path))?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        let handle = File::open(directory).map_err(io("open", directory))?;
+        let mut lock = Self { file, directory: handle };
+        let locked = flock(&lock.file, FlockOperation::NonBlockingLockExclusive).and_then(|()| {
+            match flock(&lock.directory, FlockOperation::NonBlockingLockExclusive) {
+                Err(Errno::WOULDBLOCK) => Err(Errno::WOULDBLOCK),
+                // NFS cannot lock a directory.
+                _ => Ok(()),
+            }
+        });
+        let file = &mut lock.file;
+        match locked {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
                 let mut text = String::new();
@@ -37,8 +51,6 @@ impl Lock {
             }
             Err(error) => return Err(io("lock", &path)(error.into())),
         }
-        let mut lock = Self(file);
-        let file = &mut lock.0;
         let written = file.set_len(0).and_then(|()| file.rewind());
         let written = written.and_then(|()| writeln!(file, "{}", std::process::id()));
         match written {
@@ -49,9 +61,9 @@ impl Lock {
         Ok(lock)
     }
 
-    /// Returns true if the locked file is the one that `directory` has now.
-    pub(super) fn is_in(&self, directory: &Path) -> bool {
-        let files = [self.0.metadata(), directory.join(LOCK).metadata()];
+    /// Returns true if `path` still leads to the locked directory.
+    pub(super) fn is_at(&self, path: &Path) -> bool {
+        let files = [self.directory.metadata(), path.metadata()];
         matches!(files, [Ok(a), Ok(b)] if (a.dev(), a.ino()) == (b.dev(), b.ino()))
     }
 }
@@ -61,7 +73,8 @@ impl Drop for Lock {
         // Closing the file is not enough: a child forked by another thread shares the lock until it
         // calls exec. Per flock(2), a lock is released when its last descriptor is closed, or when
         // it is explicitly unlocked through any descriptor.
-        let _ = flock(&self.0, FlockOperation::Unlock);
+        let _ = flock(&self.directory, FlockOperation::Unlock);
+        let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
 
@@ -76,10 +89,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let lock = Lock::acquire(directory.path()).unwrap();
         // A forked child holds a duplicate descriptor like this one until it calls exec.
-        let inherited = lock.0.try_clone().unwrap();
+        let inherited = [&lock.file, &lock.directory].map(|it| it.try_clone().unwrap());
         assert_matches!(Lock::acquire(directory.path()), Err(DirectoryError::Locked { .. }));
         drop(lock);
         Lock::acquire(directory.path()).unwrap();
         drop(inherited);
+    }
+
+    #[test]
+    fn lock_outlasts_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = Lock::acquire(directory.path()).unwrap();
+        std::fs::remove_file(directory.path().join(LOCK)).unwrap();
+        assert!(lock.is_at(directory.path()));
+        assert_matches!(Lock::acquire(directory.path()), Err(DirectoryError::Locked { .. }));
     }
 }

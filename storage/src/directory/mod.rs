@@ -28,6 +28,7 @@
 //! Changing it requires copying all records, either by restoring a snapshot or with
 //! [`Directory::reshard`].
 
+mod bad_blocks;
 pub mod cutoffs;
 mod lock;
 mod manifest;
@@ -121,6 +122,8 @@ pub struct Directory {
     lock: Mutex<Option<Lock>>,
     /// Those that the manifest on disk has. Locked after `lock`.
     node_files: Mutex<manifest::NodeFiles>,
+    /// The contents of [`FUNCTIONS`], from which it can be restored. Locked before `lock`.
+    functions: Mutex<Option<Vec<u8>>>,
 }
 
 /// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
@@ -381,7 +384,8 @@ impl Directory {
     ) -> Result<Self, DirectoryError> {
         let lineages = manifest.lineages(random_id(path)? as u64);
         let (lock, node_files) = (lock.into(), manifest.node_files.clone().into());
-        Ok(Self { path: path.to_owned(), manifest, is_new: false, lineages, lock, node_files })
+        let (path, functions) = (path.to_owned(), Mutex::default());
+        Ok(Self { path, manifest, is_new: false, lineages, lock, node_files, functions })
     }
 
     /// Creates the directory's contents. The directory must be locked, and may contain only the

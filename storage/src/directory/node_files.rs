@@ -9,6 +9,7 @@
 //! - A file that appears where none was recorded is not a loss.
 
 use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::PoisonError;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -33,22 +34,43 @@ impl Directory {
         if is_known || recorded.functions.is_empty() { Ok(()) } else { lost(FUNCTIONS) }
     }
 
+    /// Writes the file [`FUNCTIONS`] again if it has been removed. Reads no file, but blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`] if that fails, or [`DirectoryError::FileLost`] if the restored users have been removed.
+    pub fn restore_node_files(&self) -> Result<(), DirectoryError> {
+        let [functions, users] = [FUNCTIONS, RESTORED_USERS].map(|name| self.path.join(name));
+        let is_missing = |path: &Path| matches!(path.try_exists(), Ok(false));
+        let contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = contents.as_ref().filter(|_| is_missing(&functions)) {
+            replace_with_spare(&functions, bytes).map_err(io("write", &functions))?;
+            tracing::error!(path = %functions.display(), "a file in use was removed, and has been restored");
+        }
+        if self.node_files().has_users && is_missing(&users) {
+            return Err(DirectoryError::FileLost { path: users });
+        }
+        Ok(())
+    }
+
     /// Durably records those files as they are now. Blocks on disk I/O.
     ///
     /// # Errors
     ///
     /// [`DirectoryError`] if a file cannot be read, or the manifest cannot be replaced.
     pub fn record_node_files(&self) -> Result<(), DirectoryError> {
+        let mut contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
+        *contents = std::fs::read(self.path.join(FUNCTIONS)).ok();
         self.write_node_files(self.find_node_files()?)
     }
 
-    /// Durably replaces the file [`FUNCTIONS`], with up to three syncs of small files. The caller
-    /// excludes concurrent calls.
+    /// Durably replaces the file [`FUNCTIONS`], with up to three syncs of small files.
     ///
     /// # Errors
     ///
     /// [`DirectoryError`]; the file then has either its old or its new version.
     pub fn replace_functions(&self, bytes: &[u8]) -> Result<(), DirectoryError> {
+        let mut contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut files, digest) = (self.node_files(), Hex(xxh3_64(bytes)));
         if !files.functions.is_empty() {
             files.functions.push(digest);
@@ -56,6 +78,7 @@ impl Directory {
         }
         let path = self.path.join(FUNCTIONS);
         replace_with_spare(&path, bytes).map_err(io("write", &path))?;
+        *contents = Some(bytes.to_vec());
         self.write_node_files(NodeFiles { functions: vec![digest], ..files })
     }
 

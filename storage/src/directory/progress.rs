@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::sync::PoisonError;
 
 use super::manifest::NodeFiles;
-use super::{Directory, DirectoryError, LOCK, MANIFEST, io, sync_directory};
+use super::{Directory, DirectoryError, MANIFEST, io, sync_directory};
 use crate::atomic_file::{replace_with_spare, set_aside};
 use crate::lineage::{Lineage, Progress};
 
@@ -42,8 +42,8 @@ impl Directory {
             return Ok(());
         }
         // If the directory has been moved, another node may use the path by now.
-        if !lock.as_ref().is_some_and(|lock| lock.is_in(&self.path)) {
-            return Err(io("find", &self.path.join(LOCK))(ErrorKind::NotFound.into()));
+        if !lock.as_ref().is_some_and(|lock| lock.is_at(&self.path)) {
+            return Err(io("find", &self.path)(ErrorKind::NotFound.into()));
         }
         let mut manifest = self.manifest.with_progress(&progress);
         manifest.node_files = node_files;

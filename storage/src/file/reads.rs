@@ -416,6 +416,8 @@ impl<D: Disk> FileStorage<D> {
         let offset = u64::from(location.offset);
         self.reads.error_count += 1;
         tracing::error!(directory = %self.directory, file, offset, %error, "cannot read a record");
+        // Compaction frees the file if the error was transient.
+        self.log.mark_damaged(location.file);
         ReadError::Disk { file, offset, reason: error.to_string() }
     }
 

@@ -390,6 +390,22 @@ fn running_node_restores_removed_files() {
 
 #[test]
 #[ignore = "slow"]
+fn running_node_survives_the_removal_of_all_files() {
+    let (_root, data) = temp_path("data");
+    let server = start("file", &data);
+    write(&server, "file", LAST_ROUND);
+    server.pause();
+    fs::read_dir(&data).unwrap().for_each(|it| remove(&it.unwrap().path()));
+    server.signal(rustix::process::Signal::CONT);
+    wait_for("the removal is reported", || status(&server).starts_with("DEGRADED"));
+    wait_for("all files are restored", || status(&server).starts_with("OK"));
+    assert!(run_cli(&["check", "--data", utf8(&data)]).stderr.contains("in use"));
+    drop(server);
+    assert!(has_all_data(&start("file", &data)));
+}
+
+#[test]
+#[ignore = "slow"]
 fn running_node_reports_truncated_files() {
     for backend in ["file", "lsm"] {
         let (_root, data) = temp_path("data");

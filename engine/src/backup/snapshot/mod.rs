@@ -378,7 +378,8 @@ impl Snapshots {
              `snapshot_keep`"
         });
         let problems = self.history().describe_problem().into_iter().chain(space_problem);
-        problems.map(str::to_owned).chain(upload_problem)
+        let directory_problem = self.data.upgrade().and_then(|data| data.problem());
+        problems.map(str::to_owned).chain(upload_problem).chain(directory_problem)
     }
 
     /// Tells the operator of a full disk that snapshots keep deletions from freeing it, if there are

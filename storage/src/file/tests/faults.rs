@@ -313,8 +313,11 @@ fn failed_read_does_not_fail_the_next() {
     assert_eq!((name, at), (format!("{:010}.log", file.0), offset));
     assert!(fx.store.load_blocking(contract::token_of(&key), &key).is_err());
     assert_eq!((fx.stats().read_error_count, fx.stats().damaged_count), (2, 0));
+    assert_eq!(fx.stats().damaged_file_count, 1);
     disk.set_faults(Faults::NONE);
     assert_eq!(fx.read(&key).unwrap(), Some(vec![7; 1_000]));
+    fx.run_until_idle(&disk);
+    assert_eq!(fx.stats().damaged_file_count, 0, "compaction has replaced the file");
     assert!(!fx.store.has_failed());
 }
 

@@ -46,6 +46,16 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let path = Path::new(required(matches, "data"));
     let check = || {
         let (directory, role) = open(path)?;
+        if matches.get_flag("repair") && !Directory::is_snapshot(path) {
+            for (file, offset) in
+                directory.zero_unreadable_blocks().map_err(|it| error_chain(&it))?
+            {
+                print_line(&format!(
+                    "overwrote an unreadable block: {} at {offset}",
+                    file.display()
+                ));
+            }
+        }
         let reports = check_directory(&directory, role)?;
         if matches.get_flag("repair") && !is_intact(&reports) {
             return repair::run(directory, role, &reports);
