@@ -299,8 +299,12 @@ impl UploadWorker {
     /// Updates the metrics from the parts in the store.
     fn check_store(&mut self) -> Result<(), String> {
         let parts = list_parts(&self.store)?;
-        let bad = parts.iter().filter(|it| it.is_from(&self.directory_id) && it.has_bad_files);
-        self.shared.metrics().unrestorable = bad.map(|it| it.id.clone()).collect();
+        let own = || parts.iter().filter(|it| it.is_from(&self.directory_id));
+        let mut metrics = self.shared.metrics();
+        metrics.unrestorable =
+            own().filter(|it| it.has_bad_files).map(|it| it.id.clone()).collect();
+        metrics.damaged = own().filter(|it| it.is_damaged).map(|it| it.id.clone()).max();
+        drop(metrics);
         self.resume(&parts)?;
         self.check_incomplete(&parts)
     }

@@ -110,11 +110,11 @@ pub fn read_copies<D: Disk + Clone>(
     window: RestoreWindow,
     visit: &mut dyn FnMut(&Mutation<'_>),
 ) -> Result<RestoreStats, OfflineError> {
-    let mut deleted = Deletions::new(window);
+    let (mut deleted, mut restored) = (Deletions::new(window), RestoreStats::default());
     for copy in copies {
-        copy.open(window.cut)?.0.collect_deletions(window.cut, &|_| true, &mut deleted)?;
+        restored.missing_count +=
+            copy.open(window.cut)?.0.collect_deletions(window.cut, &|_| true, &mut deleted)?;
     }
-    let mut restored = RestoreStats::default();
     for copy in copies {
         let includes = |record: &Mutation<'_>| !deleted.supersedes(record);
         restored.add(&copy_live(copy.open(window.cut)?, window, &includes, &mut |record| {
@@ -147,13 +147,19 @@ impl MergeSource<'_> {
         on_damage: &mut dyn FnMut(usize),
     ) -> Result<RestoreStats, OfflineError> {
         let (cuts, mut deleted) = (self.cuts(window.cut)?, Deletions::new(window));
+        // The number of unreadable tombstones of each shard.
+        let mut unreadable_counts = Vec::new();
         if self.are_replicas {
             let collect = |number, (mut store, _): Opened<DirectDisk>| {
                 let mut own = Deletions::new(window);
-                store.collect_deletions(window.cut, &|key| includes(number, key), &mut own)?;
-                Ok(own)
+                let count =
+                    store.collect_deletions(window.cut, &|key| includes(number, key), &mut own)?;
+                Ok((own, count))
             };
-            self.read_each(&cuts, collect, |own| deleted.merge(own))?;
+            self.read_each(&cuts, collect, |(own, unreadable_count)| {
+                deleted.merge(own);
+                unreadable_counts.push(unreadable_count);
+            })?;
         }
         write_shards(target, |writers| {
             let copy = |number, opened| {
@@ -162,9 +168,11 @@ impl MergeSource<'_> {
                 writers.with_sink(|sink| copy_live(opened, window, &is_wanted, sink))
             };
             let mut restored = RestoreStats::default();
-            self.read_each(&cuts, copy, |read| {
+            self.read_each(&cuts, copy, |mut read| {
+                let number = restored.read_shard_count as usize;
+                read.missing_count += unreadable_counts.get(number).unwrap_or(&0);
                 if read.has_damage() {
-                    on_damage(restored.read_shard_count as usize);
+                    on_damage(number);
                 }
                 restored.add(&read);
                 let (done, of) = (restored.read_shard_count, self.shards.len());
@@ -241,13 +249,15 @@ pub(super) fn copy_live<D: Disk>(
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Collects the deletions of wanted keys, up to the timestamp `cut`.
+    /// Collects the deletions of wanted keys, up to the timestamp `cut`. Returns the number of those that are
+    /// unreadable, whose keys another source may bring back.
     fn collect_deletions(
         &mut self,
         cut: Timestamp,
         includes: &dyn Fn(&[u8]) -> bool,
         deleted: &mut Deletions,
-    ) -> Result<(), OfflineError> {
+    ) -> Result<u64, OfflineError> {
+        let mut unreadable_count = 0;
         for file in self.segment_files() {
             let (id, bytes) = self.read_segment(file).map_err(|source| self.open_error(source))?;
             let listed = self.visit_toc(file, &mut |store, entry| {
@@ -259,16 +269,19 @@ impl<D: Disk> FileStorage<D> {
                     deleted.cleared = deleted.cleared.max(entry.version);
                 } else if matches!(entry.kind, Kind::Tombstone | Kind::Expired)
                     && !store.purges.is_void(entry.token, entry.version, location)
-                    && let Some(record) =
-                        bytes.get(entry.offset as usize..).and_then(|it| read_record(id, it))
-                    && includes(record.mutation.key)
                 {
-                    deleted.add(record.mutation.key.into(), entry.version);
+                    match bytes.get(entry.offset as usize..).and_then(|it| read_record(id, it)) {
+                        Some(record) if includes(record.mutation.key) => {
+                            deleted.add(record.mutation.key.into(), entry.version);
+                        }
+                        Some(_) => {}
+                        None => unreadable_count += 1,
+                    }
                 }
             });
             listed.map_err(|source| self.open_error(source))?;
         }
-        Ok(())
+        Ok(unreadable_count)
     }
 }
 

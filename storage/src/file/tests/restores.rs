@@ -68,3 +68,32 @@ fn slot_restore_merges_only_selected_slots() {
         restored.unwrap().0;
     assert_eq!((key_count, expired_count, missing_count, read_shard_count), (1, 1, 0, 2));
 }
+
+/// The other member still has the deleted value, so a restore must not pass over the damage.
+#[test]
+fn corrupt_tombstone_is_reported() {
+    let root = tempfile::tempdir().unwrap();
+    let make = |name: &str| create_directory(&root.path().join(name), 1);
+    let (from, key) = ([make("late"), make("deleted")], b"the deleted key");
+    for (directory, value, number) in [(&from[0], Some(&b"v"[..]), 1), (&from[1], None, 2)] {
+        let mut store = open_shard(directory, 0);
+        let mutation = Mutation::new(key, value, contract::version(number));
+        store.apply(store.token_key.token(key), &mutation, START).unwrap();
+        store.close();
+    }
+    let run = |name| {
+        let window = RestoreWindow::up_to(contract::version(2).timestamp);
+        restore(&from, window, &make(name), SyncMethod::Dsync).unwrap()
+    };
+    let intact = run("intact");
+    assert_eq!((intact.key_count, intact.has_damage()), (0, false));
+    for file in std::fs::read_dir(from[1].shard_path(0)).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(key.len()).position(|it| it == key) {
+            bytes[at] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+        }
+    }
+    assert!(run("damaged").has_damage());
+}
