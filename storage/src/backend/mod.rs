@@ -204,6 +204,20 @@ pub trait Records {
         self.admit(mutations, now)
     }
 
+    /// Like [`Records::admit_consumer`], after that has rejected a batch that only moves entries. The split of a
+    /// page would otherwise block the only write that leads to a deletion, so a store should admit it like one.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Records::admit`].
+    fn admit_move(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.admit_consumer(mutations, now)
+    }
+
     /// Like [`Records::admit`], or like [`Records::admit_consumer`] if `is_consumer` is set, for a batch
     /// that is applied after other writes. The store sets its disk space aside until the result is
     /// dropped. Other writes may have to wait for that.

@@ -173,6 +173,17 @@ impl<D: Disk> Records for FileStorage<D> {
         self.admit_as(mutations, now, Priority::Consumer)
     }
 
+    fn admit_move(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        let limit = self.memory_bytes_max.take();
+        let admitted = self.admit_as(mutations, now, Priority::Deletion);
+        self.memory_bytes_max = limit;
+        admitted
+    }
+
     fn reserve(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],

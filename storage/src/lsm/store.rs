@@ -132,6 +132,15 @@ impl Records for LsmStorage {
         self.check_batch(mutations, CONSUMER_FREE_BYTES_MIN)
     }
 
+    fn admit_move(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.load_batch(mutations, now)?;
+        self.check_batch(mutations, DELETION_FREE_BYTES_MIN)
+    }
+
     fn reserve(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],

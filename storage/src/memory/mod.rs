@@ -428,6 +428,14 @@ impl Records for MemoryStorage {
         admitted
     }
 
+    fn admit_move(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        _: WallTime,
+    ) -> Result<(), Error> {
+        mutations.iter().try_for_each(|(_, mutation)| check_size(mutation))
+    }
+
     fn admit_reserved(&mut self, _: &[(Token, Mutation<'_>)], _: WallTime) -> Result<(), Error> {
         Ok(())
     }

@@ -15,7 +15,8 @@ use gridkv::config::Eviction;
 use gridkv::{End, Engine, Error, Job};
 use gridkv_tests::checks::check_queue;
 use gridkv_tests::cluster::free_address;
-use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::full::SmallDisk;
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::process::KillOnDrop;
 use gridkv_tests::{DEADLINE, wait_for};
 
@@ -312,4 +313,28 @@ fn full_queue_drains_after_its_workers_have_failed() {
         assert_eq!(queue.counts().unwrap().total, 0);
         engine.shutdown().unwrap();
     }
+}
+
+/// The same on a full disk. A delayed job that is due follows all the others.
+#[test]
+#[ignore = "needs root"]
+fn queue_on_a_full_disk_drains_after_failures() {
+    let root = tempfile::tempdir().unwrap();
+    let disk = SmallDisk::mount(root.path());
+    disk.resize("12m");
+    let builder = Engine::builder().cores(1).data(root.path().join("data"));
+    let engine = with(builder, "segment", "1MiB").open().unwrap();
+    let store = engine.handle().blocking();
+    let queue = store.queue("jobs").with_timeout(Duration::ZERO).with_delivery_limit(u64::MAX);
+    let queue = queue.with_backoff(Duration::ZERO..=Duration::ZERO);
+    (0..3_000).for_each(|_| assert_matches!(queue.push("job"), Ok(_)));
+    queue.push_after(Duration::from_millis(1), "delayed").unwrap();
+    assert!((0..).any(|key: u32| store.set(key.to_string(), [1; 20_000]).is_err()));
+    while let Some(job) = queue.try_claim().unwrap() {
+        if job.deliveries() > 1 {
+            assert_eq!(block_on(job.ack()), Ok(true));
+        }
+    }
+    assert_eq!(queue.counts().unwrap().total, 0);
+    engine.shutdown().unwrap();
 }

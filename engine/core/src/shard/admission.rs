@@ -20,8 +20,7 @@ pub(crate) enum Role {
     Producer,
     /// See [`gridkv_storage::Records::admit_consumer`].
     Consumer,
-    /// A consumer that only moves entries. A store in memory admits it even beyond its reserve, because the split of
-    /// a page would otherwise block the only write that leads to a deletion.
+    /// See [`gridkv_storage::Records::admit_move`].
     Mover,
 }
 
@@ -82,8 +81,8 @@ impl Store {
             Role::Consumer | Role::Mover => store.admit_consumer(mutations, now),
         });
         match admitted {
-            Err(StoreError::OutOfMemory { .. }) if role == Role::Mover && !self.shard.has_log => {
-                self.shard.replica.store_mut().admit_reserved(mutations, now)
+            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull) if role == Role::Mover => {
+                self.shard.replica.store_mut().admit_move(mutations, now)
             }
             _ => admitted,
         }

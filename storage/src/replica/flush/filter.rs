@@ -183,6 +183,11 @@ impl Records for Filter {
                 batch: &[(Token, Mutation<'_>)],
                 now: WallTime,
             ) -> Result<(), Error>;
+            fn admit_move(
+                &mut self,
+                batch: &[(Token, Mutation<'_>)],
+                now: WallTime,
+            ) -> Result<(), Error>;
             fn reserve(
                 &mut self,
                 batch: &[(Token, Mutation<'_>)],

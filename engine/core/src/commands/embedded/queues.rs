@@ -35,6 +35,8 @@ const PAYLOAD: &[u8] = b"payload";
 const DUE: &[u8] = b"due";
 /// An attempt asks for another one after this many steps that deliver nothing.
 const STEP_COUNT_MAX: usize = 16;
+/// The number of members of the schedule among which a full store looks for a job that has failed.
+const SEARCH_COUNT_MAX: u64 = 256;
 /// The number of delayed jobs that the mark passes in one step.
 const SKIP_COUNT_MAX: usize = 64;
 
@@ -214,10 +216,18 @@ fn claim(
     let now = view.now();
     reset_if_unscheduled(view, jobs, schedule)?;
     for _ in 0..STEP_COUNT_MAX {
-        let first =
-            SortedSet::read(view, schedule, |set| scored(set, 0..set.len().min(1), End::Front))?;
+        let count = if takes_new { 1 } else { SEARCH_COUNT_MAX };
+        let members = SortedSet::read(view, schedule, |set| {
+            scored(set, 0..set.len().min(count), End::Front)
+        })?;
+        let mark = if takes_new { StreamId::MAX } else { Stream::read(view, jobs, mark)? };
+        // A delayed job would have to wait for the new jobs before it.
+        let has_left = |member| Receipt::parse(jobs, member).is_none_or(|it| mark >= it.id.into());
         // The conversion saturates.
-        let first = first.first().map(|(member, at)| (member, WallTime::from_millis(*at as u64)));
+        let first = members
+            .iter()
+            .find(|it| has_left(&it.0))
+            .map(|(member, at)| (member, WallTime::from_millis(*at as u64)));
         let due = first.filter(|(_, at)| *at <= now);
         let receipt = due.and_then(|(member, _)| Receipt::parse(jobs, member));
         let is_next = |id: StreamId| {
@@ -255,9 +265,13 @@ enum Left {
     Delayed(Vec<(StreamId, WallTime)>),
 }
 
+fn mark(stream: &mut Stream<'_, '_>) -> Result<StreamId> {
+    Ok(stream.group(GROUP)?.map_or(StreamId::MIN, |it| it.last_id))
+}
+
 /// Returns the ranks of the jobs that follow the mark.
 fn line(stream: &mut Stream<'_, '_>) -> Result<Range<u64>> {
-    let mark = stream.group(GROUP)?.map_or(StreamId::MIN, |it| it.last_id);
+    let mark = mark(stream)?;
     let start = stream.ranks(StreamId::MIN..=mark)?.end;
     Ok(start..stream.len())
 }
