@@ -354,9 +354,8 @@ impl BlockingCommand {
     }
 
     fn next_request(&self) -> Transaction {
-        if let Some(at) = self.unresolved.last() {
-            let key = &self.args[at - self.keys.len()];
-            return request_of(&[b"XINFO", b"STREAM", key]);
+        if !self.unresolved.is_empty() {
+            return self.last_ids_request();
         }
         if let TypeCheck::Probing(index) = self.type_check {
             return self.probe(self.tried[index]);
@@ -377,6 +376,44 @@ impl BlockingCommand {
             args[at] = key_count.as_bytes();
         }
         Transaction::single(self.command, &args)
+    }
+
+    /// Returns the number of `$` arguments that one request resolves. Within a slot, they all mean the same instant.
+    const fn resolved_count(&self) -> usize {
+        if self.next_key.is_some() { 1 } else { self.unresolved.len() }
+    }
+
+    fn last_ids_request(&self) -> Transaction {
+        let args = |at: usize| [&b"XINFO"[..], b"STREAM", &self.args[at - self.keys.len()]];
+        let first = request_of(&args(self.unresolved[0]));
+        if self.resolved_count() == 1 {
+            return first;
+        }
+        let (mut all, command) = (Transaction::multi(), first.command(0));
+        self.unresolved.iter().for_each(|at| all.push(command, command, &args(*at)));
+        all
+    }
+
+    /// Replaces `$` arguments, or completes the command with an error.
+    fn on_last_ids(&mut self, reply: &[u8]) {
+        let count = self.resolved_count();
+        let infos = match parse_reply(reply) {
+            Ok(Some((Value::Array(infos), _))) if count > 1 => infos,
+            Ok(Some((info, _))) => vec![info],
+            _ => Vec::new(),
+        };
+        let mut infos = infos.into_iter();
+        for at in self.unresolved.drain(..count) {
+            let mut words = Vec::new();
+            match infos.next() {
+                Some(Value::Error(error)) if !error.starts_with(b"ERR no such key") => {
+                    return self.state = State::Complete([b"-", &error[..], b"\r\n"].concat());
+                }
+                info => info.into_iter().for_each(|it| flatten(it, &mut words)),
+            }
+            let id = words.into_iter().skip_while(|it| it != b"last-generated-id").nth(1);
+            self.args[at] = id.unwrap_or_else(|| b"0".to_vec());
+        }
     }
 
     /// Returns a read that tells whether the key at position `at` has data for this client.
@@ -417,14 +454,8 @@ impl BlockingCommand {
         assert_eq!(self.state, State::InFlight, "each request has one reply");
         self.state = State::Ready;
         let is_error = reply.starts_with(b"-");
-        if (!is_error || reply.starts_with(b"-ERR no such key"))
-            && let Some(at) = self.unresolved.pop()
-        {
-            // The ID follows the name of its field and its own header.
-            let lines = reply.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
-            let id = lines.skip_while(|it| *it != b"last-generated-id").nth(2);
-            self.args[at] = id.unwrap_or(b"0").to_vec();
-            return;
+        if !self.unresolved.is_empty() && (!is_error || reply.starts_with(b"-ERR no such key")) {
+            return self.on_last_ids(reply);
         }
         if let TypeCheck::Probing(index) = self.type_check {
             return self.on_probe_reply(index, reply);
@@ -511,6 +542,9 @@ fn request_of(args: &[&[u8]]) -> Transaction {
 fn flatten(value: Value, words: &mut Vec<Vec<u8>>) {
     match value {
         Value::Array(items) => items.into_iter().for_each(|it| flatten(it, words)),
+        Value::Map(pairs) => {
+            pairs.into_iter().flat_map(<[_; 2]>::from).for_each(|it| flatten(it, words));
+        }
         Value::Bulk(bytes) => words.push(bytes),
         Value::Double(score) => words.push(format!("{score:e}").into_bytes()),
         _ => {}

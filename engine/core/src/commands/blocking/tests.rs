@@ -181,3 +181,11 @@ fn slots_are_tried_one_at_a_time() {
     let steps = [("", "XINFO STREAM a"), ("-ERR no such key|", "XREAD BLOCK 0 STREAMS a 0")];
     check("XREAD BLOCK 0 STREAMS a $", &steps);
 }
+
+#[test]
+fn last_ids_of_one_slot_are_read_together() {
+    let (command, first) = ("XREAD BLOCK 0 STREAMS {t}a {t}b $ $", ("", "XINFO STREAM {t}a"));
+    let ids = "*2|-ERR no such key|%1|$17|last-generated-id|$3|7-1|";
+    check(command, &[first, (ids, "XREAD BLOCK 0 STREAMS {t}a {t}b 0 7-1")]);
+    check(command, &[first, ("*2|-ERR no such key|-WRONGTYPE|", "-WRONGTYPE|")]);
+}
