@@ -126,7 +126,10 @@ impl Operation {
             return Some(Self::WriteInexact(keys.into_iter().skip(1).collect()));
         }
         if has_other_result(&args) {
-            return Some(Self::WriteInexact(keys.into_iter().take(1).collect()));
+            let uses = keys.into_iter().zip(command.key_uses(&args));
+            return Some(Self::WriteInexact(
+                uses.filter(|it| it.1.1.writes).map(|it| it.0).collect(),
+            ));
         }
         if command.is_script() {
             return Some(Self::Opaque { keys, possible_keys: Vec::new() });
@@ -167,6 +170,8 @@ impl Operation {
 fn has_other_result(args: &[&[u8]]) -> bool {
     let mut limits = args.get(5..).unwrap_or_default().windows(2);
     match args[0] {
+        // Ties, the rounding of distances and the edges of the map depend on the server.
+        b"geosearchstore" | b"georadius" | b"georadiusbymember" => true,
         b"zrangestore" => limits.any(|it| is_keyword(it[0], "LIMIT") && it[1].starts_with(b"-")),
         b"bitfield" => {
             let is_extreme = |it: &&[u8]| parse_number(it).is_some_and(|it: i64| it < i64::MIN / 2);

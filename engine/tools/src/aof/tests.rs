@@ -99,7 +99,9 @@ fn every_write_command_of_the_table_is_replayed() {
         }
         let operation = Operation::classify(&request);
         let is_replayed = matches!(operation, Operation::Execute(..) | Operation::Transfer(_));
-        assert!(is_replayed, "{}", command.name);
+        let depends_on_server =
+            command.name.starts_with("georadius") || command.name == "geosearchstore";
+        assert_eq!(is_replayed, !depends_on_server, "{}", command.name);
     }
 }
 
@@ -125,6 +127,8 @@ fn results_that_depend_on_the_server_are_skipped() {
         ("ZADD z 2 a 1 b; ZRANGESTORE d z - + BYLEX", "d? z:zset(2)"),
         ("ZADD z 1 a; ZRANGESTORE d z 0 9 BYSCORE LIMIT -1 1", "d? z:zset(1)"),
         ("BITFIELD k OVERFLOW SAT SET i8 0 -9223372036854775808", "k?"),
+        ("GEOADD g 1 1 a; GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km COUNT 1", "d? g:zset(1)"),
+        ("GEOADD g 1 1 a; GEORADIUS g 1 1 1 km COUNT 1 STORE d", "d? g:zset(1)"),
     ]);
 }
 
@@ -164,7 +168,7 @@ fn collection_commands_are_replayed() {
             "a:list(1) b? c? l:list(1)",
         ),
         ("GEOADD g 1 1 a 2 2 b; ZREM g a; ZADD g 1 c", "g:zset(2)"),
-        ("GEOADD g 1 1 STORE; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "g:zset(1) s:zset(1)"),
+        ("GEOADD g 1 1 STORE; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "g:zset(1) s?"),
     ]);
 }
 
