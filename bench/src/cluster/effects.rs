@@ -55,7 +55,7 @@ fn analyze_fault(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> F
     // Recovery follows the first drop. A fault that causes no drop has a recovery time of zero.
     let first_drop = after.iter().position(|it| !is_recovered(it));
     let recovery_seconds = match first_drop {
-        None => rate_before.map(|_| 0.0),
+        None => rate_before.filter(|it| *it > 0.0).map(|_| 0.0),
         Some(low) => after[low..]
             .windows(2)
             .find(|pair| pair.iter().all(|it| is_recovered(it)))

@@ -37,7 +37,7 @@ pub(crate) fn latency_curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
         };
         Some(CurvePoint {
             offered: median(|it| it.offered_rate)?,
-            achieved: median(|it| it.rate)?,
+            achieved: median(super::achieved_rate)?,
             latency_us: median(|it| it.bound_latency_us)?,
             run_count: runs.len(),
         })

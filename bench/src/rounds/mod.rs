@@ -447,6 +447,12 @@ pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
     Summary::ratios(&rows[index].rounds, &rows[other].rounds, family_size).rate
 }
 
+/// Returns the throughput of a run. Jobs count only once they have been delivered.
+fn achieved_rate(metrics: &RunMetrics) -> Option<f64> {
+    let delivered = metrics.jobs.as_ref().map(|jobs| jobs.rate.unwrap_or(0.0));
+    metrics.rate.map(|rate| delivered.map_or(rate, |it| it.min(rate)))
+}
+
 fn search_point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
     let errors = &metrics.errors;
     // A load thread that is never idle and whose p90 send delay exceeds half the bound is either
@@ -459,7 +465,7 @@ fn search_point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
     let is_separate = metrics.server.as_ref().is_none_or(|it| !it.includes_callers);
     Point {
         offered,
-        achieved: metrics.rate.unwrap_or(0.0),
+        achieved: achieved_rate(metrics).unwrap_or(0.0),
         // The search divides by the duration.
         seconds: metrics.seconds.max(1e-9),
         latency_us: metrics.bound_latency_us,
