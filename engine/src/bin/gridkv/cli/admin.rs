@@ -70,9 +70,10 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let info = server_info(node)?;
     let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
     let bound = field("admin_address:").and_then(|it| it.parse::<SocketAddr>().ok());
-    let bound = bound.ok_or_else(|| format!("{node} has no admin port: start it with --admin"))?;
-    let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "http://" };
     let (_, user, node_address) = split_address(node);
+    let bound =
+        bound.ok_or_else(|| format!("{node_address} has no admin port: start it with --admin"))?;
+    let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "http://" };
     let user = user.map_or_else(String::new, |user| format!("{user}@"));
     Ok(format!("{scheme}{user}{}", reachable_address(bound, node_address)?))
 }
@@ -119,6 +120,8 @@ pub(super) fn is_closed(address: &str) -> bool {
 fn send_request(address: &str, method: Method, target: &str) -> Result<String, String> {
     let Method { name: method, timeout, failure } = method;
     let (user, stream) = connect(address, Some(timeout))?;
+    // The rest may contain a password.
+    let (_, _, address) = split_address(address);
     let password = std::env::var("GRIDKV_PASSWORD").ok();
     let credentials = password.as_deref().map(|password| (user, password));
     let request = http::request(method, &format!("http://127.0.0.1{target}"), credentials)

@@ -112,7 +112,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
     match name {
         "drain" if !is_set("undo") => {
             let timeout = matches.get_one::<Duration>("wait").copied();
-            if let Some(summary) = wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT)) {
+            if let Some(summary) = wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT))? {
                 // Another member may have failed in the meantime.
                 admin::post(address, &target)?;
                 print_line(&summary);
@@ -130,28 +130,32 @@ fn encoded_member(matches: &ArgMatches) -> String {
 }
 
 /// Prints the number of clients that use data until it reaches zero or `timeout` elapses. Returns the
-/// result, or `None` if the node no longer responds.
-fn wait_until_drained(address: &str, timeout: Duration) -> Option<String> {
+/// result, or `None` if the node has exited.
+fn wait_until_drained(address: &str, timeout: Duration) -> Result<Option<String>, String> {
     let started_at = Instant::now();
     let mut last_printed = None;
-    while let Ok(text) = admin::get(address, "/status") {
+    loop {
+        let text = match admin::get(address, "/status") {
+            Ok(text) => text,
+            Err(_) if admin::is_closed(address) => return Ok(None),
+            Err(error) => return Err(format!("stopping the node may cause an outage: {error}")),
+        };
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let client_count = status["data_clients"].as_u64().or_else(|| status["clients"].as_u64());
         let client_count = client_count.unwrap_or_default();
         if client_count == 0 {
-            return Some("no clients remain; the node can be stopped".to_owned());
+            return Ok(Some("no clients remain; the node can be stopped".to_owned()));
         }
         if started_at.elapsed() >= timeout {
-            return Some(format!(
+            return Ok(Some(format!(
                 "{client_count} clients remain and will be disconnected when the node stops"
-            ));
+            )));
         }
         if last_printed.replace(client_count) != Some(client_count) {
             print_line(&format!("{client_count} clients are connected"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    None
 }
 
 /// Runs a cluster-wide repair and prints its progress. Fails if replicas may still differ.
