@@ -72,7 +72,9 @@ fn set_user(client: &mut Client, name: &str, rules: &str) {
 }
 
 fn is_denied(reply: &Value) -> bool {
-    matches!(reply, Value::Error(text) if text.starts_with(b"NOPERM "))
+    // As in Valkey, a rejected `EXEC` also reports that it has ended the transaction.
+    let prefixes = [&b"NOPERM "[..], b"EXECABORT Transaction discarded because of: NOPERM "];
+    matches!(reply, Value::Error(text) if prefixes.iter().any(|it| text.starts_with(it)))
 }
 
 /// Returns the letters of the users that may send a request, and the ACL categories of its command.

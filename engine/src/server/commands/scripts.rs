@@ -3,6 +3,7 @@
 use gridkv_cluster::catalog::Kind;
 use gridkv_cluster::wire::VERSION_MIN;
 use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_core::commands::listing::check_flush_mode;
 use gridkv_core::program::digest;
 use gridkv_core::resp::failure::Failure;
 
@@ -75,12 +76,14 @@ pub(super) async fn kill(call: TaskCall) -> Result {
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`. The mode is ignored: the flush always completes before the reply.
 pub(super) fn flush(call: &mut SessionCall<'_, '_>) -> Result {
+    check_flush_mode(&call.arguments[1..])?;
     clear(&call.state.node);
     call.reply.ok();
     Ok(())
 }
 
 pub(super) async fn flush_in_cluster(call: TaskCall) -> Result {
+    check_flush_mode(&call.arguments[1..])?;
     clear(call.handle.node());
     reconcile(&call.handle, Goal::Publish).await;
     call.reply_ok();
