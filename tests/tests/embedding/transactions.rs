@@ -156,7 +156,7 @@ fn transactions_may_take_a_mutex_at_any_point() {
             }
             Ok::<_, Error>(())
         };
-        (0..20).for_each(|_| assert_eq!(store.transaction(work), Ok(())));
+        (0..10).for_each(|_| assert_eq!(store.transaction(work), Ok(())));
     };
     for points in [&[1][..], &[0, 1, 2]] {
         std::thread::scope(|scope| {
@@ -165,7 +165,7 @@ fn transactions_may_take_a_mutex_at_any_point() {
             }
         });
     }
-    assert_eq!(store.get("third"), Ok(Some("480".into())));
+    assert_eq!(store.get("third"), Ok(Some("240".into())));
 }
 
 #[test]

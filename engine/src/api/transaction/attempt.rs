@@ -45,10 +45,11 @@ const REPLAYED_BYTES_MAX: usize = 256 << 10;
 const DIRECT_COUNT_MAX: usize = 256;
 /// An interactive job waits at least this long for the next call.
 const PATIENCE_MIN: Duration = Duration::from_millis(20);
-/// The patience is twice the time that the previous attempt took. A transaction that has still outlasted a long
-/// one this often is waiting for something that its own locks delay.
+/// The patience doubles if an attempt loses its locks, and is at least twice the time that it took. A transaction that
+/// has still outlasted a long one this often is waiting for something that its own locks delay.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a later call waits while another attempt has locks. It doubles each time, so that slow calls finish too.
+/// How long a later call waits while another attempt has locks. It doubles if the same call times out again, so that
+/// slow calls finish too.
 const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
 const OVERRUN_COUNT_MAX: u8 = 3;
 const DEADLOCK: &str =
@@ -80,7 +81,7 @@ pub(super) struct Attempt {
     has_lost_locks: bool,
     /// The number of earlier attempts that have lost their locks despite a [`LONG_PATIENCE`].
     overrun_count: u8,
-    /// The log of the previous attempt, whose keys this one probably needs too.
+    /// The calls of the earlier attempts, whose keys this one probably needs too.
     previous: Log,
     /// The call that has met a conflict. The next attempt probably needs its keys too.
     unfinished: Option<Call>,
@@ -192,10 +193,15 @@ impl Attempt {
         if overrun_count == OVERRUN_COUNT_MAX {
             return Err(Error::Limit(DEADLOCK.into()));
         }
-        let patience = self.patience.unwrap_or_default().max(own_time).saturating_mul(2);
+        let patience =
+            self.patience.unwrap_or_default().saturating_mul(1 + u32::from(self.has_lost_locks));
+        let patience = patience.max(own_time.saturating_mul(2));
         if let Some(call) = self.unfinished.take() {
             self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
         }
+        // An attempt that has ended early must not make the next one forget the later keys.
+        let mut previous = std::mem::take(&mut self.log);
+        previous.extend(self.previous.drain(..).skip(previous.len()));
         let overrun = self.overrun.take();
         Ok(Self {
             overrun_count,
@@ -205,7 +211,7 @@ impl Attempt {
             lock_wait: self.lock_wait,
             direct_reads: None,
             patience: Some(patience.max(PATIENCE_MIN)),
-            previous: std::mem::take(&mut self.log),
+            previous,
             ..Self::new(self.handle.clone())
         })
     }
@@ -401,7 +407,11 @@ impl Attempt {
         call: Call,
         is_later: bool,
     ) -> Result<Verdict, Error> {
-        let (node, wait) = (Arc::clone(self.handle.node()), self.lock_wait);
+        let has_lost_locks =
+            self.has_lost_locks || self.job.as_mut().is_some_and(|it| it.connection().has_ended());
+        // Such attempts make each other lose their locks. Their waits must not grow like their patience.
+        let wait = if has_lost_locks { LOCK_WAIT_MIN } else { self.lock_wait };
+        let node = Arc::clone(self.handle.node());
         let own_count = self.patience.is_some().into();
         let work = async { Some(self.dispatch(core, Action::Call(call.clone())).await) };
         let timeout = async {
@@ -411,7 +421,10 @@ impl Attempt {
         // The work is polled first, so every job ahead of it has been counted.
         let verdict = or(work, timeout).await;
         if verdict.is_none() {
-            self.lock_wait = wait.saturating_mul(2);
+            // A call that no earlier attempt has reached has probably waited for a key that was not locked.
+            if !has_lost_locks && is_later && self.log.len() < self.previous.len() {
+                self.lock_wait = wait.saturating_mul(2);
+            }
             self.locks_early |= !is_later;
         }
         let verdict = verdict.unwrap_or(Ok(Verdict::Conflict));
