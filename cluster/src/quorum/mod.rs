@@ -49,6 +49,7 @@ pub use self::coordinator::{
     TRANSIT_MAX, split_request_id,
 };
 pub use self::op::{ClientId, Level, OpError, OpId, OpKind, Outcome};
+pub(crate) use self::replica::drift_reason;
 pub use self::replica::{
     Applied, Busy, Context, Hold, PLAIN_BYTES_MAX, REPLY_BYTES_MAX, RecordError, RecordStore,
     ReplicaState, Response, SlotStatus, admit_anti_entropy, serve,

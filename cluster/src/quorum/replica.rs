@@ -204,7 +204,7 @@ pub fn serve(
     }
     let version = if kind.is_read() { Version::ZERO } else { mutation.version };
     if clock.observe(version.timestamp, context.wall).is_err() {
-        return Ok(refused(Reason::Drift));
+        return Ok(refused(drift_reason(context.frozen)));
     }
     let fence = context.view.topology.gc.fence();
     let merged = |_| {
@@ -374,6 +374,12 @@ fn refusal_reason(context: &Context<'_>, request: PeerRequest, token: Token) -> 
             (!context.view.is_replica(token)).then_some(Reason::NotReplica)
         }
     }
+}
+
+/// Returns the reason to reject a version that is too far ahead. While this node votes on a flush, the sender may
+/// already follow its cutoff, and should try again.
+pub(crate) fn drift_reason(frozen: FlushScope) -> Reason {
+    if frozen == FlushScope::NONE { Reason::Drift } else { Reason::Frozen }
 }
 
 /// Returns the reason to reject a plain write if this node may have lost a newer acknowledged one.

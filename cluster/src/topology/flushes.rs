@@ -27,7 +27,7 @@ impl FlushScope {
     pub const ALL: Self = Self(u16::MAX);
 
     /// Returns the slots whose records `change` flushes.
-    pub(super) fn of(change: &Change, base: &Topology) -> Self {
+    pub(crate) fn of(change: &Change, base: &Topology) -> Self {
         let is_single = DatabaseZero::of_secret(&base.token_secret) == DatabaseZero::Single;
         match *change {
             Change::FlushDatabase { database, .. } if database > 0 || is_single => {

@@ -15,6 +15,7 @@ use crate::leader::{
     Term, Witnesses, changes,
 };
 use crate::model::archive::{List, Packed};
+use crate::quorum::drift_reason;
 use crate::quorum::{RecordError, ReplicaState};
 use crate::wire::message::Reason;
 use crate::{Mutation, NodeId, Slot, Timestamp, Token, Version, WallTime, probe};
@@ -465,7 +466,8 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Advances the clock past `timestamp`, unless it is too far ahead.
     pub(super) fn observe(&mut self, timestamp: Timestamp) -> Result {
-        self.node.coordinator.clock_mut().observe(timestamp, self.now.wall).map_err(|_| DRIFT)
+        let observed = self.node.coordinator.clock_mut().observe(timestamp, self.now.wall);
+        observed.map_err(|_| RecordError::Refused(drift_reason(self.node.frozen)))
     }
 
     /// Returns the digest of a slot, unless it has more than about `count_max` entries or its store

@@ -253,6 +253,25 @@ fn store_errors_refuse_and_busy_stores_retry() {
     }
 }
 
+/// The sender has learned of the flush of another database first.
+#[test]
+fn early_version_is_deferred_during_a_flush() {
+    let flush = crate::topology::Change::FlushDatabase { timestamp: 1, database: 1 };
+    let mut node = Fixture::new();
+    let timestamp = Timestamp::from_wall(WALL + CONFIG.drift_max * 2);
+    let mutation = Mutation { version: Version { timestamp, node: NodeId(2) }, ..put(b"a", 0) };
+    let context = Context {
+        frozen: crate::topology::FlushScope::of(&flush, &node.view.topology),
+        ..replica_context(&node.view, node.replica_state, WALL)
+    };
+    let (epoch, token) = (node.view.epoch(), DatabaseZero::Sharded.slot(b"a").first());
+    assert!(!context.frozen.contains(token.slot()));
+    let request = PeerRequest { id: REQUEST, epoch, kind: Write };
+    let response = serve(&mut node.store, &mut node.clock, &context, request, token, &mutation);
+    let frozen = ReplyKind::Refused { epoch, reason: Reason::Frozen };
+    assert_eq!(response.unwrap().reply, Some(Reply::new(REQUEST, frozen)));
+}
+
 #[test]
 fn reservation_defers_writes_and_repairs() {
     let mut node = Fixture::new();
