@@ -329,6 +329,14 @@ fn silent_connections_do_not_lock_out_certificate_holders() {
     let node = authority.node_with(0, "required", &[("max_clients", "8")]);
     let address = node.engine().tls_address().unwrap();
     let _silent: Vec<_> = (0..20).map(|_| TcpStream::connect(address).unwrap()).collect();
+    // A core publishes its number of such connections together with this counter.
+    wait_for("a silent connection is evicted", || {
+        let metrics = futures_lite::future::block_on(node.handle().metrics()).unwrap();
+        let mut counts = metrics
+            .lines()
+            .filter_map(|it| it.strip_prefix("gridkv_unauthenticated_disconnects_total "));
+        counts.any(|count| count != "0")
+    });
     let mut client = authority.client(&node, Some("app"));
     check_reply(&mut client, &["PING"], "+PONG\r\n");
     // A resumed session would not notice the expiry of its certificate.
