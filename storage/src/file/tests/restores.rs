@@ -6,8 +6,9 @@ use gridkv_cluster::DatabaseZero;
 
 use super::*;
 use crate::disk::SyncMethod;
+use crate::file::format::RECORD_HEADER_BYTES;
 use crate::file::offline::slot_restore::{SlotSource, restore_slots};
-use crate::file::{RestoreStats, RestoreTarget, RestoreWindow, restore};
+use crate::file::{RestoreStats, RestoreTarget, RestoreWindow, ShardCopy, read_copies, restore};
 
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
@@ -69,31 +70,25 @@ fn slot_restore_merges_only_selected_slots() {
     assert_eq!((key_count, expired_count, missing_count, read_shard_count), (1, 1, 0, 2));
 }
 
-/// The other member still has the deleted value, so a restore must not pass over the damage.
+/// Another member may still have the deleted value, so a restore must not pass over the damage.
 #[test]
 fn corrupt_tombstone_is_reported() {
-    let root = tempfile::tempdir().unwrap();
-    let make = |name: &str| create_directory(&root.path().join(name), 1);
-    let (from, key) = ([make("late"), make("deleted")], b"the deleted key");
-    for (directory, value, number) in [(&from[0], Some(&b"v"[..]), 1), (&from[1], None, 2)] {
-        let mut store = open_shard(directory, 0);
-        let mutation = Mutation::new(key, value, contract::version(number));
-        store.apply(store.token_key.token(key), &mutation, START).unwrap();
-        store.close();
-    }
-    let run = |name| {
-        let window = RestoreWindow::up_to(contract::version(2).timestamp);
-        restore(&from, window, &make(name), SyncMethod::Dsync).unwrap()
+    let disk = SimulatedDisk::new(1, Faults::NONE);
+    let mut fx = Fixture::open_replica(disk.clone());
+    fx.delete(b"deleted");
+    // Recovery itself notices damage in a segment that is not sealed.
+    (0..200).for_each(|number| fx.set(&key(number), &[7; 1_000]));
+    fx.commit();
+    fx.run_until_idle(&disk);
+    let (file, offset) = fx.location_of(b"deleted");
+    drop(fx);
+    let read = || {
+        let (setup, options) = (small_options(), contract::options(Tombstones::Keep));
+        let copies = [ShardCopy { disk: disk.clone(), setup, options }];
+        let window = RestoreWindow::up_to(Timestamp(u64::MAX / 2));
+        read_copies(&copies, window, &mut |_| {}).unwrap()
     };
-    let intact = run("intact");
-    assert_eq!((intact.key_count, intact.has_damage()), (0, false));
-    for file in std::fs::read_dir(from[1].shard_path(0)).unwrap() {
-        let path = file.unwrap().path();
-        let mut bytes = std::fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(key.len()).position(|it| it == key) {
-            bytes[at] ^= 1;
-            std::fs::write(&path, bytes).unwrap();
-        }
-    }
-    assert!(run("damaged").has_damage());
+    assert!(!read().has_damage());
+    disk.flip_bit(file, offset + RECORD_HEADER_BYTES as u64, 0);
+    assert!(read().has_damage());
 }
