@@ -71,6 +71,16 @@ impl Measure for Model {
     }
 }
 
+/// With a fan-out, each push causes several deliveries.
+#[test]
+fn queue_achieves_only_what_it_delivers() {
+    for (delivered, achieved) in [(None, 0.0), (Some(40.0), 40.0), (Some(3_000.0), 1_000.0)] {
+        let jobs = Some(crate::jobs::JobMetrics { rate: delivered, ..Default::default() });
+        let run = RunMetrics { rate: Some(1_000.0), jobs, ..RunMetrics::new(&measurement()) };
+        assert_eq!(search_point(1_000.0, &run, BOUND).achieved, achieved);
+    }
+}
+
 #[test]
 fn order_changes_and_refusal_marks_one_row() {
     let mut model = Model::new(&[TYPICAL, Server { capacity: 0.0, ..TYPICAL }, TYPICAL], 0.0);

@@ -471,6 +471,20 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
 }
 
 #[test]
+fn eviction_ignores_the_time_without_a_majority() {
+    let auto_remove_after = Some(Duration::from_secs(30));
+    let mut net = Net { auto_remove_after, ..Net::default() }.with_nodes(4);
+    let [second, third, _] = [2, 3, 4].map(|number| net.kill(number));
+    net.run(Duration::from_secs(40));
+    net.start(2, 1, second);
+    net.start(3, 1, third);
+    for member_count in [4, 3] {
+        net.run(Duration::from_secs(20));
+        assert_eq!(net.state(1).topology.members.len(), member_count);
+    }
+}
+
+#[test]
 fn eviction_spares_members_that_most_voters_reach() {
     let auto_remove_after = Some(Duration::from_secs(60));
     let mut net = Net { auto_remove_after, ..Net::default() }.with_nodes(4);

@@ -236,6 +236,11 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
     wait_for("the upload completes", || {
         health(&node).starts_with(reported) && has_metric(&node, "uploads_waiting 0")
     });
+    drop(node);
+    let node = remote.start_node();
+    wait_for("the restarted node reports it too", || {
+        health(&node).contains("uploaded with damaged")
+    });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
     remote.restore("latest", "new", &[]).assert_failure("--from auto-1.");
     let restored = remote.restore("latest", "new", &["--partial"]);

@@ -223,6 +223,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn drain_fails_unless_a_silent_node_has_exited() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = format!("ops:secret@{}", listener.local_addr().unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| drop(listener.accept()));
+            let error = wait_until_drained(&address, Duration::ZERO).unwrap_err();
+            assert!(error.contains("outage") && !error.contains("secret"), "{error}");
+        });
+        drop(listener);
+        assert_eq!(wait_until_drained(&address, Duration::ZERO), Ok(None));
+    }
+
+    #[test]
     fn leave_fails_without_a_confirmation() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("ops@{}", listener.local_addr().unwrap());
