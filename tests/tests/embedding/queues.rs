@@ -327,14 +327,22 @@ fn queue_on_a_full_disk_drains_after_failures() {
     let store = engine.handle().blocking();
     let queue = store.queue("jobs").with_timeout(Duration::ZERO).with_delivery_limit(u64::MAX);
     let queue = queue.with_backoff(Duration::ZERO..=Duration::ZERO);
-    (0..3_000).for_each(|_| assert_matches!(queue.push("job"), Ok(_)));
+    (0..10_000).for_each(|_| assert_matches!(queue.push("job"), Ok(_)));
     queue.push_after(Duration::from_millis(1), "delayed").unwrap();
-    assert!((0..).any(|key: u32| store.set(key.to_string(), [1; 20_000]).is_err()));
+    let mut keys = 0_u32..;
+    let mut fill = || keys.any(|key| store.set(key.to_string(), [1; 20_000]).is_err());
+    let (mut failed_count, mut first_redelivery) = (0, None);
     while let Some(job) = queue.try_claim().unwrap() {
         if job.deliveries() > 1 {
+            first_redelivery.get_or_insert(failed_count);
             assert_eq!(block_on(job.ack()), Ok(true));
+        } else {
+            // Compaction keeps freeing the pages that have been rewritten.
+            assert!(first_redelivery.is_some() || fill());
+            failed_count += 1;
         }
     }
+    assert!(first_redelivery < Some(10_000), "the reserve has lasted for all first deliveries");
     assert_eq!(queue.counts().unwrap().total, 0);
     engine.shutdown().unwrap();
 }

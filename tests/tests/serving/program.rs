@@ -336,7 +336,12 @@ fn unauthenticated_clients_leave_descriptors() {
         "pw",
     ];
     let (program, value) = (ServerProcess::spawn(command, &options), "v".repeat(200_000));
-    let _idle: Vec<_> = (0..300).map(|_| program.connect()).collect();
+    let connect = |_| {
+        let mut client = program.connect();
+        client.assert_error("PING", "NOAUTH");
+        client
+    };
+    let _idle: Vec<_> = (0..300).map(connect).collect();
     let _incomplete: Vec<_> = (0..300)
         .map(|_| {
             let mut socket = std::net::TcpStream::connect(program.admin).unwrap();

@@ -196,25 +196,33 @@ fn deletions_evict_nothing_from_another_shard() {
 /// The writes of the other shard would otherwise wait for as long as this one keeps receiving its own.
 #[test]
 fn shard_whose_eviction_lags_owes_no_memory() {
-    let (budget, memory_bytes) = (Arc::default(), Some(2 * LIMIT_BYTES));
-    let limits = NodeLimits { memory_bytes, eviction: Eviction::Lru, cache_bytes: None };
-    let mut shards = [0, 1].map(|index| {
-        let (mut fx, _) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));
-        let mut lease = Lease::new(Arc::clone(&budget), index, 2);
-        lease.configure(&mut fx.store, limits);
-        (lease, fx)
-    });
-    // Neither store gets time to evict.
-    for number in 0.. {
-        let mut is_full = false;
-        for (lease, fx) in &mut shards {
-            lease.tick(&mut fx.store, Instant::ZERO, Activity::default());
-            assert!(!lease.is_owed(), "after {number} keys");
-            is_full |= fx.write(&key(number), Some(b"value"), None).is_err();
-        }
-        if is_full {
-            let index_bytes = shards[0].1.store.log_stats().unwrap().index_bytes;
-            return assert!(index_bytes > LIMIT_BYTES / 8 * 7, "{index_bytes} bytes");
+    for other_period in [1, 2, 8] {
+        let (budget, memory_bytes) = (Arc::default(), Some(2 * LIMIT_BYTES));
+        let limits = NodeLimits { memory_bytes, eviction: Eviction::Lru, cache_bytes: None };
+        let mut shards = [1, other_period]
+            .into_iter()
+            .zip(0..)
+            .map(|(period, index)| {
+                let (mut fx, _) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));
+                let mut lease = Lease::new(Arc::clone(&budget), index, 2);
+                lease.configure(&mut fx.store, limits);
+                (lease, fx, period)
+            })
+            .collect::<Vec<_>>();
+        // Neither store gets time to evict.
+        for number in 0_u32.. {
+            let mut is_full = false;
+            for (lease, fx, period) in &mut shards {
+                lease.tick(&mut fx.store, Instant::ZERO, Activity::default());
+                assert!(!lease.is_owed(), "after {number} keys, and 1 in {other_period}");
+                is_full |= number.is_multiple_of(*period)
+                    && fx.write(&key(number), Some(b"value"), None).is_err();
+            }
+            if is_full {
+                let index_bytes = shards[0].1.store.log_stats().unwrap().index_bytes;
+                assert!(index_bytes > LIMIT_BYTES / 8 * 7, "{index_bytes} bytes");
+                break;
+            }
         }
     }
 }
