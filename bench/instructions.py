@@ -9,7 +9,7 @@
 One client sends pipelines of `--depth` exchanges, with default durability. Valkey has `appendfsync always`. GridKV
 runs on epoll, because Valgrind cannot see what io_uring writes to memory. Compaction, the expiry sweep and the
 latency windows depend on time, so they are not counted, and the instructions are those of the cheapest of several rounds.
-The bytes are the mean of all rounds, and include the padding of commits.
+The bytes are the mean of the first three rounds, and include the padding of commits.
 """
 
 import argparse
@@ -156,8 +156,11 @@ def measure(binary, cores, options):
             size = options.pipelines, options.depth
             server.profile(shape, *size)
             before, exchange_count = server.logged_bytes(), options.pipelines * options.depth
-            costs = min((server.profile(shape, *size) for _ in range(ROUND_COUNT)), key=Counter.total)
+            rounds = [server.profile(shape, *size) for _ in range(ROUND_COUNT)]
             logged = (server.logged_bytes() - before) / (ROUND_COUNT * exchange_count)
+            # On a slow machine, periodic work such as the node's status report falls into every other round.
+            rounds += [server.profile(shape, *size) for _ in range(ROUND_COUNT)]
+            costs = min(rounds, key=Counter.total)
             results[name] = Counter({function: cost / exchange_count for function, cost in costs.items()}), logged
         return results
 
