@@ -34,9 +34,12 @@ background_checks() {
     nice -n 19 cargo xtask lint
     # This example is outside the workspace. With the workspace's lock file it reuses the dependencies that are built.
     cp Cargo.lock engine/examples/custom_backend/
-    for task in test run; do
-        nice -n 19 cargo "$task" --manifest-path engine/examples/custom_backend/Cargo.toml --target-dir "$target"
-    done
+    local example=(--manifest-path engine/examples/custom_backend/Cargo.toml --target-dir "$target")
+    nice -n 19 cargo test --no-run "${example[@]}"
+    nice -n 19 cargo build "${example[@]}"
+    # At the lowest priority, its requests would time out beside a build.
+    cargo test "${example[@]}"
+    cargo run "${example[@]}"
     # The short modes of the nightly jobs that need builds of their own. This fuzz test has no corpus to rewrite.
     nice -n 19 tests/mutants.sh 86_replica_ignores_its_promise
     PROFILE=dev CARGO_PROFILE_DEV_CODEGEN_UNITS=1 nice -n 19 tests/fuzz.sh 2 swim_survives_arbitrary_input
