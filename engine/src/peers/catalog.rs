@@ -32,6 +32,7 @@ use super::start::ClusterNode;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::executor::{Priority, sleep};
+use crate::runtime::helper_thread;
 use crate::runtime::node::{CONTROL_CORE, Node};
 
 /// Minimum interval between exchanges with one member in the background.
@@ -156,10 +157,8 @@ pub(crate) async fn persist(handle: &Handle) -> io::Result<()> {
     if handle.node().catalog().is_durable() {
         return Ok(());
     }
-    let (node, (sender, receiver)) = (Arc::clone(handle.node()), oneshot::async_channel());
-    let write = move || drop(sender.send(node.catalog().write_users()));
-    std::thread::Builder::new().name("gridkv-users".to_owned()).spawn(write)?;
-    let result = receiver.await.map_err(|_| io::ErrorKind::Interrupted)?;
+    let node = Arc::clone(handle.node());
+    let result = helper_thread::run("gridkv-users", move || node.catalog().write_users()).await?;
     result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))
 }
 

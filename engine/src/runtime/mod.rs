@@ -30,6 +30,7 @@ pub(crate) mod closure;
 pub(crate) mod data;
 pub(crate) mod event_loop;
 pub(crate) mod executor;
+pub(crate) mod helper_thread;
 #[doc(hidden)]
 #[cfg(feature = "node")]
 pub mod identity_files;

@@ -16,6 +16,8 @@ pub(crate) struct ConfigOverrides {
     changed: Mutex<BTreeMap<&'static str, String>>,
     /// Those of the last rewrite, until a reload takes them.
     written: Mutex<OptionChanges>,
+    /// Held during a rewrite. The cores take the other locks, so those are never held while waiting for the disk.
+    rewriting: Mutex<()>,
 }
 
 impl ConfigOverrides {
@@ -33,13 +35,14 @@ impl ConfigOverrides {
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
-    /// The file is replaced atomically and durably.
+    /// The file is replaced atomically and durably, so this must not run on a core.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
-        let overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.rewriting.lock().unwrap_or_else(PoisonError::into_inner);
+        let overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
         let mut document: DocumentMut = text.parse().map_err(|error| error_text(&error))?;
-        for (name, value) in &*overrides {
+        for (name, value) in &overrides {
             let item = document.entry(name).or_insert(toml_edit::value(""));
             let old = item.as_value().ok_or_else(|| error_text(&format!("{name} is a table")))?;
             let mut new = Value::from(value);
@@ -50,7 +53,7 @@ impl ConfigOverrides {
         replace(file, ".new", Access::Inherited, document.to_string().as_bytes())
             .map_err(|error| error_text(&error.source))?;
         *self.written.lock().unwrap_or_else(PoisonError::into_inner) =
-            overrides.clone().into_iter().collect();
+            overrides.into_iter().collect();
         Ok(())
     }
 

@@ -90,8 +90,10 @@ def hung_disk_is_reported(cluster):
     a node that a quorum then depends on.
     """
     hung, *others = cluster.create()
-    disk, writer = cluster.mount_image(hung), cluster.start()[-1]
-    acknowledged = {}
+    disk = cluster.mount_image(hung)
+    hung.options["acl_file"] = disk / "users.acl"
+    hung.options["acl_file"].touch()
+    writer, saver, acknowledged = cluster.start()[-1], hung.connect(), {}
 
     def step(_, i):
         if not failed(writer.client("SET", f"k{i}", i)):
@@ -105,12 +107,14 @@ def hung_disk_is_reported(cluster):
     with Load(step, workers=1) as load:
         load.advance()
         with frozen(disk):
+            saver.send([("ACL", "SAVE")])  # If this blocked a core, the node could not report its status.
             for node in cluster.nodes:
                 until(lambda: is_reported(node), f"{node} to report the disk of {hung}")
             for node in others:
                 status, text = node.cli("drain", "--wait", "1s")
                 expect(status != 0 and "can be stopped" not in text, f"{node} was drained: {text}")
                 node.ready().client.must("INCR", "served")
+        expect(saver.read() == "OK", "ACL SAVE has failed")
         load.advance()
     until(lambda: all(node.cli("status")[0] == 0 for node in cluster.nodes), "`gridkv status` to say OK")
     cluster.expect_values(acknowledged, "acknowledged writes are lost")

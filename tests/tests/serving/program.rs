@@ -426,6 +426,22 @@ fn rewritten_settings_survive_a_restart() {
     assert_eq!(error, "ERR The server is running without a config file");
 }
 
+/// A named pipe stands for a file on a disk that hangs.
+#[test]
+fn config_rewrite_blocks_no_core() {
+    let file = config_file("").into_temp_path();
+    let program = ServerProcess::start(&["--cores", "1", "--config", utf8(&file)]);
+    std::fs::remove_file(&file).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, &*file, rustix::fs::Mode::RWXU).unwrap();
+    let (mut rewriter, mut other) = (program.connect(), program.connect());
+    rewriter.send_raw(&encode(&["CONFIG", "REWRITE"]));
+    // This returns once the server has started to read.
+    let pipe = std::fs::File::create(&file).unwrap();
+    other.cmd_ok("CONFIG SET maxclients 77");
+    drop(pipe);
+    assert_eq!(rewriter.reply(), ok());
+}
+
 #[test]
 fn config_rewrite_keeps_a_cache_startable() {
     let file = config_file("max_memory = \"8MiB\"\n").into_temp_path();

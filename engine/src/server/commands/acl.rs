@@ -1,6 +1,7 @@
 //! `ACL`: management of users. In a cluster, changes go through the catalog.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use gridkv_cluster::catalog::{Catalog, Kind};
 use gridkv_core::acl::DEFAULT_USER;
@@ -16,6 +17,7 @@ use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
 use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile, reconcile_while};
+use crate::runtime::helper_thread;
 use crate::server::users::{Change, Users};
 
 /// Replies OK to a successful change of the user table.
@@ -212,9 +214,11 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL SAVE`
-pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
-    let outcome = call.state.shared.users.save();
-    reply_outcome(call, outcome)
+pub(super) async fn save(call: TaskCall) -> Result {
+    let node = Arc::clone(call.handle.node());
+    let result = helper_thread::run("gridkv-users", move || node.server().users.save()).await;
+    let result = result.map_err(|error| error.to_string()).flatten();
+    result.map(|()| call.reply_ok()).map_err(|problem| Failure::text(format!("ERR {problem}")))
 }
 
 /// Checks the caller's permissions again, because the node may have just learned of a change.

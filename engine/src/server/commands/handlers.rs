@@ -40,7 +40,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("acl|list", Session(acl::list)),
     ("acl|load", shared!(acl::load, acl::load_in_cluster)),
     ("acl|log", Session(acl::log)),
-    ("acl|save", Session(acl::save)),
+    ("acl|save", task!(acl::save)),
     ("acl|setuser", shared!(acl::set_user, acl::set_user_in_cluster)),
     ("acl|users", Session(acl::user_names)),
     ("acl|whoami", Session(acl::who_am_i)),

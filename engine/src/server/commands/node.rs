@@ -1,6 +1,7 @@
 //! Commands on the node as a whole: `CONFIG`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
@@ -13,6 +14,7 @@ use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
 use crate::peers::catalog::{Goal, persist, reconcile};
 use crate::peers::settings::{self, SHARED_OPTIONS};
+use crate::runtime::helper_thread;
 use crate::server::driver::ServerCore;
 
 const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);
@@ -224,12 +226,15 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
 pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     let node = call.handle.node();
     let no_file = || Failure::text("ERR The server is running without a config file");
-    let file = node.config.file.as_ref().ok_or_else(no_file)?;
+    let file = node.config.file.clone().ok_or_else(no_file)?;
     let fail = |reason: String| Failure::text(format!("ERR Rewriting config file: {reason}"));
     // A running cache can do without a limit, but the next start would refuse the file.
     let mut settings = call.handle.current_settings().await?;
     settings.set_retention(node.config.retention).map_err(|error| fail(error.to_string()))?;
-    node.server().config_overrides.write(file).map_err(fail)?;
+    let node = Arc::clone(node);
+    let write = move || node.server().config_overrides.write(&file);
+    let result = helper_thread::run("gridkv-config", write).await;
+    result.map_err(|error| error.to_string()).flatten().map_err(fail)?;
     call.reply_ok();
     Ok(())
 }

@@ -39,6 +39,8 @@ pub(crate) struct Users {
     layers: Mutex<Layers>,
     pub(crate) acl_log: AclLog,
     files: AclFiles,
+    /// Held while the files are written, so that the last save has the latest users.
+    saving: Mutex<()>,
     /// The users that only the restored file defined at startup.
     restored_names: BTreeSet<String>,
 }
@@ -120,6 +122,7 @@ impl Users {
             password: Mutex::new(password),
             acl_log: AclLog::default(),
             files,
+            saving: Mutex::default(),
             restored_names,
         })
     }
@@ -236,8 +239,9 @@ impl Users {
         self.files.read(None).map(drop)
     }
 
-    /// Writes all users to the ACL file.
+    /// Writes all users to the ACL file. It waits for the disk, so it must not run on a core.
     pub(crate) fn save(&self) -> Result<(), String> {
+        let _turn = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let file = self.files.main()?;
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));

@@ -27,7 +27,7 @@ pub(super) const ROWS: &[Command] = &[
         .with_flag(Flag::Audited),
     command("acl|log", -2, ADMIN, "server", "6.0.0", Run::Session,
         "Lists recent ACL denials."),
-    command("acl|save", 2, ADMIN, "server", "6.0.0", Run::Session,
+    command("acl|save", 2, ADMIN, "server", "6.0.0", Run::Task,
         "Saves the users to the ACL file.").with_flag(Flag::Audited),
     command("acl|setuser", -3, SECRET_ADMIN, "server", "6.0.0", Run::Session,
         "Creates or modifies a user.").with_flag(Flag::ChangesUsers).with_flag(Flag::Audited),
