@@ -20,6 +20,9 @@ pub struct ShutdownError {
     /// blocked. Their threads keep running, and the data directory stays locked, until the process
     /// exits.
     pub hung: Vec<usize>,
+    /// The number of [enqueued writes](crate::Handle::enqueued) that did not finish, because they kept waiting for
+    /// a lock, the disk or replicas. Each may or may not have been applied.
+    pub abandoned_write_count: usize,
 }
 
 impl ShutdownError {
@@ -32,6 +35,9 @@ impl ShutdownError {
         }
         if !self.hung.is_empty() {
             parts.push(format!("did not stop in time: core {}", list(&self.hung)));
+        }
+        if self.abandoned_write_count > 0 {
+            parts.push(format!("{} enqueued writes did not finish", self.abandoned_write_count));
         }
         parts.join("; ")
     }

@@ -95,7 +95,7 @@ impl Engine {
     ///
     /// [`ShutdownError`] lists the cores that panicked or hung. A core counts as hung if it does
     /// not leave its event loop within five more seconds, or does not close its stores within a
-    /// minute. Its thread is left running.
+    /// minute. Its thread is left running. The error also counts the enqueued writes that did not finish.
     pub fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.stop()
     }

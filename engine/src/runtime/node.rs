@@ -65,6 +65,8 @@ pub(crate) struct Node {
     pub(crate) interactive_job_count: AtomicUsize,
     /// The number of unfinished embedded transactions that have lost their locks while the application was running.
     pub(crate) overrun_transaction_count: AtomicUsize,
+    /// The number of enqueued writes that a core has given up on, for example because it has stopped.
+    pub(crate) abandoned_write_count: Arc<AtomicUsize>,
     pub(crate) long_scripts: Arc<LongScripts>,
     pub(crate) working_memory: Arc<WorkingMemory>,
     pub(crate) memory_budget: Arc<MemoryBudget>,

@@ -54,6 +54,21 @@ fn shutdown_completes_writes_without_tickets() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn shutdown_reports_writes_that_it_gives_up_on() {
+    let control = Control::default();
+    let node = Node::open(control.install(builder(SHAPES[0])));
+    let store = node.blocking();
+    store.set("cold", "1").unwrap();
+    store.set("text", "no number").unwrap();
+    control.put_on_disk("cold");
+    for key in ["cold", "warm", "text", "cold"] {
+        store.enqueued().increment(key, 1).unwrap().detach();
+    }
+    assert_eq!(node.shutdown().unwrap_err().to_string(), "2 enqueued writes did not finish");
+}
+
+#[test]
 fn large_values_apply_backpressure() {
     let node = Node::on_one_core();
     let store = node.handle();

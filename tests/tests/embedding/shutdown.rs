@@ -33,7 +33,10 @@ fn shutdown_names_a_hung_core_and_ends() {
         assert_eq!(block_on(poll_once(call)), None);
     }
     let error = node.shutdown().unwrap_err();
-    assert_eq!(error, ShutdownError { panicked: Vec::new(), hung: vec![0] });
+    assert_eq!(
+        error,
+        ShutdownError { panicked: Vec::new(), hung: vec![0], abandoned_write_count: 0 }
+    );
     assert_eq!(error.to_string(), "did not stop in time: core 0");
     drop(release);
     // The abandoned core still stops once it is unblocked, and no caller waits forever.

@@ -127,8 +127,8 @@ impl Handle {
     /// Clones share the limit and 4 KiB of state. Threads that need not see each other's unfinished
     /// writes wait less with separate handles from [`Engine::handle`](crate::Engine::handle).
     ///
-    /// [`Engine::shutdown`](crate::Engine::shutdown) applies and syncs queued writes, but gives up
-    /// on those that wait for a disk read or for replicas for more than a second.
+    /// [`Engine::shutdown`](crate::Engine::shutdown) applies and syncs queued writes. It fails if
+    /// it has to give up on some, because they keep waiting for a lock, the disk or replicas.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -162,7 +162,7 @@ impl Handle {
             return Err(self.caller.stopped_error(core));
         }
         Ok(self.pending.get_or_init(|| Outboxes {
-            writes: Arc::new(PendingWrites::new()),
+            writes: Arc::new(PendingWrites::new(Arc::clone(&self.node().abandoned_write_count))),
             groups: self.node().ports.iter().map(|_| Mutex::default()).collect(),
             level: self.level,
         }))

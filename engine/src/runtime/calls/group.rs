@@ -183,6 +183,9 @@ impl Submission {
             let State { slots, owner, .. } = &mut *state;
             let slot = &mut slots[index];
             owner.iter().for_each(|it| it.writes.on_key_done(slot.token));
+            if let (Some(owner), Err(error)) = (owner, &result) {
+                owner.writes.on_error(error);
+            }
             (done, weight) = (done | 1 << index, weight + slot.weight);
             wakers.extend(slot.waker.take());
             if slot.has_ticket { slot.result = Some(result) } else { state.discard(Some(result)) }

@@ -9,7 +9,7 @@
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use event_listener::Event;
 use gridkv_cluster::Token;
@@ -37,13 +37,15 @@ pub(crate) struct PendingWrites {
     barrier: Barrier,
     /// The first error that no ticket has delivered.
     unread_error: Mutex<Option<Error>>,
+    /// See [`Node::abandoned_write_count`](crate::runtime::node::Node::abandoned_write_count).
+    abandoned_count: Arc<AtomicUsize>,
 }
 
 impl PendingWrites {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(abandoned_count: Arc<AtomicUsize>) -> Self {
         let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
         let (weight, drained, barrier, unread_error) = Default::default();
-        Self { filter, weight, drained, barrier, unread_error }
+        Self { filter, weight, drained, barrier, unread_error, abandoned_count }
     }
 
     #[inline]
@@ -110,6 +112,16 @@ impl PendingWrites {
     /// Waits until the writes so far have their results.
     pub(crate) async fn wait(&self) {
         self.barrier.wait().await;
+    }
+
+    /// Counts a write that has failed because it could not finish, and not because it was rejected.
+    #[cold]
+    pub(super) fn on_error(&self, error: &Error) {
+        let is_abandoned = matches!(
+            error,
+            Error::Interrupted | Error::Closed | Error::NotApplied { .. } | Error::Unknown { .. }
+        );
+        self.abandoned_count.fetch_add(is_abandoned.into(), SeqCst);
     }
 
     pub(super) fn on_unread_error(&self, error: Error) {

@@ -54,22 +54,30 @@ impl CoreThreads {
             forget(Arc::clone(&self.node));
             return Ok(());
         }
+        self.node.abandoned_write_count.store(0, Ordering::SeqCst);
         self.node.closed.store(true, Ordering::Release);
         self.return_undelivered();
         self.drain();
-        let result = self.quit_and_join();
+        let (panicked, hung) = self.quit_and_join();
         if let Some(change_logs) = &self.node.change_logs {
             change_logs.close();
         }
-        let has_hung_core = result.as_ref().is_err_and(|error| !error.hung.is_empty());
+        let has_hung_core = !hung.is_empty();
         self.node.background.iter().for_each(|work| work.stop(has_hung_core));
         if let Some(recorder) = self.progress_recorder.take().filter(|_| !has_hung_core) {
             recorder.finish();
         }
+        let is_clean = panicked.is_empty() && !has_hung_core;
         if let Some(cluster) = self.node.cluster {
-            cluster.close(&self.node, result.is_ok());
+            cluster.close(&self.node, is_clean);
         }
-        result
+        let abandoned_write_count = self.node.abandoned_write_count.load(Ordering::SeqCst);
+        if abandoned_write_count > 0 {
+            tracing::error!(count = abandoned_write_count, "enqueued writes did not finish");
+        } else if is_clean {
+            return Ok(());
+        }
+        Err(ShutdownError { panicked, hung, abandoned_write_count })
     }
 
     /// Returns popped elements to their collections. A member waits for that before it leaves,
@@ -117,8 +125,9 @@ impl CoreThreads {
         self.node.ports.iter().for_each(|port| port.doorbell().ring());
     }
 
-    /// Stops the cores. The thread of a core that does not stop in time is left running.
-    fn quit_and_join(&mut self) -> Result<(), ShutdownError> {
+    /// Stops the cores. Returns those that have panicked, and those that did not stop in time, whose threads are
+    /// left running.
+    fn quit_and_join(&mut self) -> (Vec<usize>, Vec<usize>) {
         // A running core stops before `quit` only if it panics.
         let mut panicked = self.node.stopped_cores();
         self.quit();
@@ -148,8 +157,7 @@ impl CoreThreads {
         }
         panicked.sort_unstable();
         panicked.dedup();
-        let is_clean = panicked.is_empty() && hung.is_empty();
-        if is_clean { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
+        (panicked, hung)
     }
 }
 

@@ -190,6 +190,7 @@ impl CoreThreads {
             run_id: run_id(),
             interactive_job_count: Default::default(),
             overrun_transaction_count: Default::default(),
+            abandoned_write_count: Arc::default(),
             long_scripts: Arc::default(),
             working_memory: Arc::default(),
             memory_budget: Arc::default(),
