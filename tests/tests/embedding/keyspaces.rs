@@ -86,6 +86,32 @@ fn drop_restarts_a_transaction_on_its_keyspace() {
     assert_eq!(store.transaction(read), Ok([None, None]));
 }
 
+/// The keyspace is dropped after the last call that could notice it.
+#[test]
+fn drop_before_the_commit_restarts_a_transaction() {
+    let node = gridkv_tests::node::Node::on_two_cores();
+    let (store, keyspace) = (node.blocking(), Keyspace::in_keyspace("space"));
+    fill(store.handle(), &keyspace, 1);
+    let copy = async |tx: gridkv::Transaction| {
+        let value = keyspace.get(&tx, "0").await?;
+        if value.is_some() {
+            store.handle().drop_keyspace("space").await?;
+        }
+        keyspace.set(&tx, "copy", value.as_deref().unwrap_or("none")).await
+    };
+    let write = async |tx: gridkv::Transaction| {
+        keyspace.set(&tx, "blind", "v").await?;
+        if keyspace.get(store.handle(), "copy").await?.is_some() {
+            store.handle().drop_keyspace("space").await?;
+        }
+        Ok::<_, Error>(())
+    };
+    assert_eq!(store.transaction(copy), Ok(()));
+    assert_eq!(keyspace.get(&store, "copy"), Ok(Some("none".into())));
+    assert_eq!(store.transaction(write), Ok(()));
+    assert_eq!(keyspace.get(&store, "blind"), Ok(Some("v".into())));
+}
+
 #[test]
 fn keyspace_names_are_checked() {
     let engine = Engine::builder().storage("memory").open().unwrap();

@@ -240,7 +240,8 @@ impl Attempt {
         }
     }
 
-    /// The catalog is not part of the transaction, so a drop of the keyspace is detected after each call.
+    /// The catalog is not part of the transaction, so a drop of the keyspace is detected after each call,
+    /// and before the commit.
     async fn run_in_keyspace(&mut self, name: Arc<str>, call: Box<Call>) -> Checked<Output> {
         let prefix = match self.keyspaces.iter().find(|it| it.0 == name) {
             Some((_, prefix)) => prefix.clone(),
@@ -305,6 +306,13 @@ impl Attempt {
         let is_confirmed = self.patience.is_none() || self.log.is_empty();
         if matches!(action, Action::Abort) && is_confirmed {
             return Ok(Ok(().into()));
+        }
+        if matches!(action, Action::Commit) {
+            for (name, prefix) in &self.keyspaces {
+                if self.handle.keyspace_prefix(name, Effect::Consume).await? != *prefix {
+                    return Ok(Err(Conflict));
+                }
+            }
         }
         self.send(action).await
     }
