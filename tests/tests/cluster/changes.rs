@@ -235,6 +235,21 @@ fn replication_factor_changes_while_clients_write() {
     });
 }
 
+/// The departure cannot finish, because the member that should receive the data is frozen.
+#[test]
+#[ignore = "slow"]
+fn leave_fails_when_it_is_cancelled() {
+    let mut cluster = Cluster::start_ready(4, &Spec::memory());
+    wait_until_rebalanced(&mut cluster);
+    cluster.members[3].pause();
+    let name = cluster.members[1].name.clone();
+    let admin = cluster.members[1].program().admin.to_string();
+    let leave = std::thread::spawn(move || run_cli(&["leave", "--force", "--admin", &admin]));
+    cluster.members[0].wait_for_status("the departure", |status| status["leaving"][0] == name);
+    cluster.admin(0, &["cancel", &name]).assert_success();
+    leave.join().unwrap().assert_failure("the departure was cancelled");
+}
+
 /// Tombstones and expired keys are collected once all members have completed anti-entropy. An
 /// unreachable member delays collection, and does not resurrect the keys when it returns.
 #[test]

@@ -187,8 +187,8 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
     }
 }
 
-/// Prints the migration progress of a leaving node until it exits. Fails if it exits without having left, or
-/// has not reported its status for `timeout`.
+/// Prints the migration progress of a leaving node until it exits. Fails if it exits without having left, if
+/// the departure is cancelled, or if the node has not reported its status for `timeout`.
 fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
     let (mut last_printed, mut has_left) = (None, false);
     let mut responded_at = Instant::now();
@@ -198,6 +198,9 @@ fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
                 responded_at = Instant::now();
                 let status: Value = serde_json::from_str(&text).unwrap_or_default();
                 has_left |= status["has_left"] == true;
+                if !has_left && is_staying(&status) {
+                    return Err("the departure was cancelled: the node remains a member".to_owned());
+                }
                 let moving = status["migrating_slots"].as_u64().unwrap_or_default();
                 if last_printed.replace(moving) != Some(moving) && moving > 0 {
                     print_line(&format!("{moving} slots are migrating"));
@@ -216,6 +219,14 @@ fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
     }
     print_line("the node has left the cluster, and has exited");
     Ok(())
+}
+
+/// Returns true if the node that reports this status is a member, and is not leaving.
+fn is_staying(status: &Value) -> bool {
+    let items = |name: &str| status[name].as_array().into_iter().flatten();
+    items("members")
+        .find(|it| it["is_self"] == true && it["node"] != 0)
+        .is_some_and(|own| items("leaving").all(|name| *name != own["id"]))
 }
 
 #[cfg(test)]
