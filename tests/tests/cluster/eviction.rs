@@ -140,4 +140,13 @@ fn import_notices_the_evictions_of_other_members() {
     let output = gridkv_tests::server::run_cli(&["import", file, "--node", &address]);
     output.assert_code(1);
     assert!(output.stdout.contains("evicted by the node"), "{output:?}");
+
+    // A member that is down may have evicted keys before it failed.
+    cluster.kill_and_detect(&[2]);
+    std::fs::write(file, set(0)).unwrap();
+    cluster.members[1].connect().cmd_ok("CONFIG SET maxmemory 0");
+    let import = || gridkv_tests::server::run_cli(&["import", file, "--node", &address]);
+    import().assert_failure("cannot be sure that no key was evicted");
+    cluster.members[0].connect().cmd_ok("CONFIG SET maxmemory-policy noeviction");
+    import().assert_success();
 }

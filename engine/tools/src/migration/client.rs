@@ -31,6 +31,14 @@ pub(super) const CONNECTION_NAME: &str = "gridkv-migration";
 /// The reply to a request, or the text of an error that repeating it would not change.
 pub type Reply = Result<Value, String>;
 
+/// The result of [`Client::evictions`].
+pub(super) struct Evictions {
+    /// The number of evicted keys, by the ID of the process.
+    pub(super) counts: BTreeMap<String, u64>,
+    /// True if a member has not answered.
+    pub(super) is_partial: bool,
+}
+
 /// Connections to one of several equivalent servers, one for each database. A failed `SELECT` can
 /// therefore not misdirect a request.
 pub struct Client {
@@ -53,7 +61,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the first reachable address.
+    /// Connects to the first reachable address, and waits while its server is loading or busy.
     pub fn connect(addresses: &[Address]) -> Result<Self> {
         let mut client = Self {
             addresses: addresses.to_vec(),
@@ -66,14 +74,16 @@ impl Client {
             is_durable: false,
             data_stamp: String::new(),
         };
-        let mut result = client.open().and_then(|mut it| it.require(&[b"PING"]).map(drop));
+        let mut result = client.open().map(drop);
         for _ in 1..addresses.len() {
             if let Err(Failure::Broken(_)) = result {
                 client.addresses.rotate_left(1);
                 result = client.open().map(drop);
             }
         }
-        Ok(result.map(|()| client)?)
+        result?;
+        client.require(0, &[b"PING"])?;
+        Ok(client)
     }
 
     /// Like [`Client::connect`], for a client that writes.
@@ -117,22 +127,24 @@ impl Client {
         stamp == self.data_stamp || (self.is_durable && stamp.is_empty())
     }
 
-    /// Returns the number of keys that the server has evicted, and that of each other reachable member of its
-    /// cluster, by the IDs of their processes.
-    pub(super) fn evictions(&mut self) -> Result<BTreeMap<String, u64>> {
+    /// Asks the server, and through it the other members of its cluster, how many keys they have evicted.
+    pub(super) fn evictions(&mut self) -> Result<Evictions> {
         let reply = self.call(0, &[b"INFO", b"server", b"stats", b"members"])?;
         let info = reply.as_ref().map(text_of).unwrap_or_default();
         let own = info_field(&info, "run_id").zip(info_field(&info, "evicted_keys"));
         let others =
             info.lines().filter_map(|it| it.strip_prefix("evicted_keys_")?.split_once(':'));
         let parse = |(run, count): (&str, &str)| Some((run.to_owned(), count.parse().ok()?));
-        Ok(own.into_iter().chain(others).filter_map(parse).collect())
+        Ok(Evictions {
+            counts: own.into_iter().chain(others).filter_map(parse).collect(),
+            is_partial: info_field(&info, "silent_members").is_some_and(|it| it != "0"),
+        })
     }
 
     /// Returns a text that changes if the server may have lost writes, in a restart or by eviction. An import
     /// can be resumed only while it is the same.
     pub(super) fn loss_stamp(&mut self) -> Result<String> {
-        let evicted_count = self.evictions()?.into_values().fold(0, u64::saturating_add);
+        let evicted_count = self.evictions()?.counts.into_values().fold(0, u64::saturating_add);
         Ok(format!("{} {evicted_count}", self.data_stamp))
     }
 
@@ -407,4 +419,30 @@ fn may_have_keys(connection: &mut Connection, databases: &[u64]) -> Result<bool,
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufReader, Write};
+    use std::net::TcpListener;
+
+    use gridkv_core::rdb::Commands;
+
+    use super::*;
+
+    #[test]
+    fn connect_waits_for_a_server_that_is_loading() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            let mut errors = std::iter::repeat_n("-LOADING the data is being loaded\r\n", 2);
+            for socket in listener.incoming().flatten() {
+                for request in Commands::new(BufReader::new(&socket)).map_while(Result::ok) {
+                    let error = (request[0] == b"PING").then(|| errors.next()).flatten();
+                    let _ = (&socket).write_all(error.unwrap_or("+OK\r\n").as_bytes());
+                }
+            }
+        });
+        assert!(Client::connect(&[Address::without_login(endpoint)]).is_ok());
+    }
 }

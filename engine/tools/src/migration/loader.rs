@@ -15,7 +15,7 @@ use gridkv_core::rdb::{Value, dump};
 use gridkv_core::resp;
 use gridkv_core::types::hash::Fields;
 
-use super::client::Client;
+use super::client::{Client, Evictions};
 use super::source::{PART_BYTES_MAX, Parts};
 use super::staging::{Incomplete, Outcome, Staging, staging_name};
 use super::{INTERRUPTED, Result, describe_key, log, now};
@@ -131,19 +131,36 @@ impl Loader {
             batch_bytes: 0,
             evictions: BTreeMap::new(),
         };
-        loader.evictions = loader.client.evictions()?;
+        loader.evictions = loader.client.evictions()?.counts;
         Ok(loader)
     }
 
     /// Counts the keys that any member of the target has evicted since the previous call as skipped.
-    pub fn check_evictions(&mut self) -> Result {
-        for (run, count) in self.client.evictions()? {
+    /// Returns false if a process that may have evicted keys has not answered.
+    pub(super) fn count_evictions(&mut self) -> Result<bool> {
+        let Evictions { counts, is_partial } = self.client.evictions()?;
+        let is_complete = !is_partial && self.evictions.keys().all(|run| counts.contains_key(run));
+        for (run, count) in counts {
             let before = self.evictions.insert(run, count).unwrap_or(0);
             if count > before {
                 *self.report.skipped.entry(EVICTED.to_owned()).or_default() += count - before;
             }
         }
-        Ok(())
+        Ok(is_complete)
+    }
+
+    /// Counts the keys that the target has evicted as skipped. Fails if their number cannot be known.
+    pub fn check_evictions(&mut self) -> Result {
+        if self.count_evictions()?
+            || self.client.setting("maxmemory-policy")?.is_none_or(|it| it == "noeviction")
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "cannot be sure that no key was {EVICTED}: a process of the target has restarted or \
+             does not answer; turn eviction off during the import"
+        )
+        .into())
     }
 
     /// Returns the database of the target for one of the source.

@@ -75,14 +75,26 @@ pub(crate) async fn info(call: TaskCall) -> Result {
     // It waits for the other members, so not even `all` includes it.
     if requested.iter().any(|section| section == "members") {
         report.push_str(if report.is_empty() { "# Members\r\n" } else { "\r\n# Members\r\n" });
-        for reply in call.call_others(&Call::Evictions, VERSION_EVICTIONS).await {
-            if let CallReply::Evictions { run_id, count } = reply {
-                field(&mut report, &format!("evicted_keys_{}", run_id.escape_default()), count);
-            }
-        }
+        info_members(&mut report, &call).await;
     }
     call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
     Ok(())
+}
+
+/// Writes the evictions of each other member, and the number of members that have not reported theirs.
+async fn info_members(report: &mut String, call: &TaskCall) {
+    let state = match call.handle.is_replicated() {
+        true => call.handle.caller().cluster_state().await.ok(),
+        false => None,
+    };
+    let mut silent_count = state.map_or(0, |it| it.topology.members.len().saturating_sub(1));
+    for reply in call.call_others(&Call::Evictions, VERSION_EVICTIONS).await {
+        if let CallReply::Evictions { run_id, count } = reply {
+            field(report, &format!("evicted_keys_{}", run_id.escape_default()), count);
+            silent_count = silent_count.saturating_sub(1);
+        }
+    }
+    field(report, "silent_members", silent_count);
 }
 
 /// The inputs of `INFO`: totals over all cores and the current settings.

@@ -214,6 +214,7 @@ impl Follower<'_> {
             let names: Vec<_> = keys.iter().map(|it| &it.name[..]).collect();
             missing.extend(self.loader.exists(keys[0].database, &names)?.iter().map(|it| !it));
         }
+        self.loader.check_evictions()?;
         self.check_target()?;
         let (horizon, mut missing) = (self.horizon(), missing.into_iter());
         keys.retain(|key| {
@@ -230,7 +231,7 @@ impl Follower<'_> {
     /// Notices restarts and evictions, and reads the clock of the target.
     fn check_target(&mut self) -> Result {
         self.loader.client.check_run()?;
-        self.loader.check_evictions()?;
+        self.loader.count_evictions()?;
         let asked_at = now().as_millis();
         if let Ok(Value::Array(time)) = self.loader.client.call(0, &[b"TIME"])? {
             let part =
