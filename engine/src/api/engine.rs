@@ -8,6 +8,7 @@ use crate::api::plugin::ApiState;
 use crate::config::RuntimeKind;
 use crate::error::{OpenError, ShutdownError};
 use crate::runtime::caller::Caller;
+use crate::runtime::helper_thread;
 use crate::runtime::lifecycle::startup::CoreThreads;
 use crate::runtime::plugin::Guard;
 
@@ -115,9 +116,7 @@ impl Engine {
     ///
     /// Not cancel safe: once the future has been polled, the shutdown continues, and its result is lost.
     pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
-        let (sender, receiver) = oneshot::async_channel();
-        // The receiver may have been dropped.
-        std::thread::spawn(move || drop(sender.send(self.shutdown())));
-        receiver.await.expect("the shutdown thread sends its result")
+        let result = helper_thread::run("gridkv-shutdown", move || self.shutdown()).await;
+        result.expect("the shutdown thread starts, and does not panic")
     }
 }
