@@ -37,6 +37,22 @@ APPS = [*NODE, "Sidekiq", "haproxy"]
 BACKLOG = [*NODE, "Sidekiq", "phpredis", "Laravel's queue"]
 
 SUITES = [
+    Suite(
+        "full",
+        "s3",
+        "snapshots in two S3-compatible stores, with their faults",
+        "operations/s3.sh",
+        ["seaweedfs", "garage"],
+        ["weed", "garage", "rclone", "redis-cli", "curl"],
+        isolated=True,
+    ),
+    Suite(
+        "full",
+        "migration",
+        "the migration guide, from Redis, Valkey and a Redis Cluster",
+        "compatibility/migration.py",
+        needs=[*NODE, VALKEY, "redis-server-8", "redis-server-6", "openssl"],
+    ),
     Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
     Suite(
         "full",
@@ -63,13 +79,6 @@ SUITES = [
     ),
     Suite(
         "full",
-        "migration",
-        "the migration guide, from Redis, Valkey and a Redis Cluster",
-        "compatibility/migration.py",
-        needs=[*NODE, VALKEY, "redis-server-8", "redis-server-6", "openssl"],
-    ),
-    Suite(
-        "full",
         "monitoring",
         "each alert fires under its fault, with Prometheus",
         "operations/monitoring.py",
@@ -81,15 +90,6 @@ SUITES = [
         "the image, Compose, Kubernetes and systemd files of engine/dist",
         "operations/deployments",
         needs=["buildah", "runc", "docker-compose", "dpkg-deb", "strip", "systemd-analyze", "haproxy", "rclone", MOUNT],
-        isolated=True,
-    ),
-    Suite(
-        "full",
-        "s3",
-        "snapshots in two S3-compatible stores, with their faults",
-        "operations/s3.sh",
-        ["seaweedfs", "garage"],
-        ["weed", "garage", "rclone", "redis-cli", "curl"],
         isolated=True,
     ),
     Suite(
