@@ -247,6 +247,7 @@ fn leave_fails_when_it_is_cancelled() {
     let leave = std::thread::spawn(move || run_cli(&["leave", "--force", "--admin", &admin]));
     cluster.members[0].wait_for_status("the departure", |status| status["leaving"][0] == name);
     cluster.admin(0, &["cancel", &name]).assert_success();
+    wait_for("`gridkv leave` exits", || leave.is_finished());
     leave.join().unwrap().assert_failure("the departure was cancelled");
 }
 
