@@ -13,10 +13,10 @@ sys.dont_write_bytecode = True
 from harness import BLACKBOX, BUILD, PYTHON  # noqa: E402
 from harness.dependencies import install_python  # noqa: E402
 
-# Each stage has its tests, and the number of workers. The checks of the guarantees mostly wait.
+# Each stage has its tests, and the number of workers. Most tests spend much of their time waiting.
 STAGES = [
-    [BLACKBOX / "guarantees", "--numprocesses=4"],
-    [BLACKBOX / "suites.py", "--numprocesses=2", "-m", "not exclusive"],
+    [BLACKBOX / "guarantees", "--numprocesses=4", "--dist=worksteal"],
+    [BLACKBOX / "suites.py", "--numprocesses=3", "--dist=load", "--maxschedchunk=1", "-m", "not exclusive"],
     [BLACKBOX / "suites.py", "-m", "exclusive"],
 ]
 INTERRUPTED, NO_TESTS = 2, 5  # Exit statuses of pytest.
@@ -35,7 +35,7 @@ def main(binary, *options):
     # Without cached bytecode, starting a worker takes several times as long. The cache stays out of the source tree.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ.update(PYTHONPATH=str(BLACKBOX), PYTHONPYCACHEPREFIX=str(BUILD / "bytecode"), PYTHONUNBUFFERED="1")
-    common = [f"--binary={binary}", "--dist=worksteal", "--verbose", "--durations=5", *options]
+    common = [f"--binary={binary}", "--verbose", "--durations=5", *options]
     if {"-s", "--collect-only", "--setup-only", "--help"} & set(options):
         return run([BLACKBOX, *common, "--numprocesses=0"])
     statuses = set()

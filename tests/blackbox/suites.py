@@ -1,4 +1,8 @@
-"""Runs the scripts that test more than one guarantee. They are listed by tier, with the longest first."""
+"""Runs the scripts that test more than one guarantee.
+
+They are listed by tier, with the longest first. A worker always reserves its next suite, so a very long one is
+followed by a short one.
+"""
 
 import contextlib
 import os
@@ -39,6 +43,20 @@ BACKLOG = [*NODE, "Sidekiq", "phpredis", "Laravel's queue"]
 SUITES = [
     Suite(
         "full",
+        "migration",
+        "the migration guide, from Redis, Valkey and a Redis Cluster",
+        "compatibility/migration.py",
+        needs=[*NODE, VALKEY, "redis-server-8", "redis-server-6", "openssl"],
+    ),
+    Suite(
+        "full",
+        "failover-report",
+        "the published tables and chart match the recorded results",
+        "apps/summarize.py",
+        ["--check"],
+    ),
+    Suite(
+        "full",
         "s3",
         "snapshots in two S3-compatible stores, with their faults",
         "operations/s3.sh",
@@ -48,10 +66,10 @@ SUITES = [
     ),
     Suite(
         "full",
-        "migration",
-        "the migration guide, from Redis, Valkey and a Redis Cluster",
-        "compatibility/migration.py",
-        needs=[*NODE, VALKEY, "redis-server-8", "redis-server-6", "openssl"],
+        "bench-short",
+        "the list of the measurement scripts, and one of them",
+        "bench_scripts.py",
+        ["--only slots"],
     ),
     Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
     Suite(
@@ -94,24 +112,10 @@ SUITES = [
     ),
     Suite(
         "full",
-        "failover-report",
-        "the published tables and chart match the recorded results",
-        "apps/summarize.py",
-        ["--check"],
-    ),
-    Suite(
-        "full",
         "instructions",
         "the instructions and logged bytes of commands, against a baseline",
         "instructions.sh",
         needs=["valgrind"],
-    ),
-    Suite(
-        "full",
-        "bench-short",
-        "the list of the measurement scripts, and one of them",
-        "bench_scripts.py",
-        ["--only slots"],
     ),
     Suite(
         "nightly",
@@ -156,6 +160,16 @@ SUITES = [
         "BullMQ and bulk work on a small disk with little memory, snapshots and kills",
         "apps/scarcity.py",
         needs=[*NODE, "mkfs.ext4", "loop devices", MOUNT],
+        exclusive=True,
+    ),
+    Suite(
+        "nightly",
+        "s3-versioned",
+        "snapshots in a versioned bucket with many deleted objects",
+        "operations/s3.sh",
+        ["seaweedfs --versioned"],
+        ["weed", "rclone", "redis-cli", "curl"],
+        isolated=True,
         exclusive=True,
     ),
     Suite(

@@ -2,6 +2,7 @@
 # Tests snapshots in an S3-compatible store: upload, verification, retention, and all kinds of restore.
 #
 #   s3.sh GRIDKV seaweedfs|garage
+#   s3.sh GRIDKV seaweedfs --versioned      also an aged, versioned bucket, which keeps the server busy for minutes
 #
 # The ports are fixed, so the suite runs in a network namespace. Needs `rclone`, `redis-cli`, `curl`, and the server,
 # which verifies signatures. A step that begins with a version checks a behaviour of that server on which GridKV relies.
@@ -178,7 +179,7 @@ for id in $("$gridkv" snapshots --at s3://backups/rotting | cut -d' ' -f1); do
 done
 [ "$(rclone lsf -R s3:backups/rotting --files-only)" = index/OWNERS ]
 
-if [ "$server" = seaweedfs ]; then
+if [ "${3:-}" = --versioned ]; then
     echo "$version: deleted objects of a versioned bucket hide others from listings; backups go on"
     [ "$(s3 PUT aged)" = 200 ]
     rclone backend versioning s3:aged Enabled
