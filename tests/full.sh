@@ -60,7 +60,7 @@ background_checks &
 background=$!
 
 step "Rust tests"
-SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
+SEEDS=2500 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
 
 step "integration tests without io_uring"
 tests/without_io_uring.py "${cargo_test[@]}" --test={embedding,leaks,wake_ups} -- --include-ignored

@@ -37,7 +37,7 @@ run() (
     gridkv*) options=(--package "$1" --all-features --lib) ;;
     *) options=(--workspace --test "$1") ;;
     esac
-    # Simulations need the optimization and the seeds of the full tier.
+    # Simulations need optimization, and more seeds than by default.
     if [[ $1 == gridkv-sim || $2 == file::crash::* ]]; then
         options+=(--config .cargo/full.toml)
         export SEEDS=5000
