@@ -359,10 +359,11 @@ impl Directory {
         Ok((list.digest(&self.path, index)? != *digest).then_some(shard))
     }
 
-    /// Returns true if the directory at `path` is a snapshot.
+    /// Returns true if the directory at `path` is a snapshot, even one that has lost its list of files.
     #[must_use]
     pub fn is_snapshot(path: &Path) -> bool {
         path.join(SNAPSHOT).exists()
+            || read_manifest(path).is_ok_and(|it| it.is_some_and(|it| !it.digests.is_empty()))
     }
 
     /// Returns the names and creation times of the snapshots whose names start with `prefix`,

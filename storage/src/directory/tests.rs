@@ -332,6 +332,8 @@ fn snapshot_is_created_and_opened() {
     assert!(refused.contains("is a snapshot: restore it into a new directory"), "{refused}");
     assert_eq!(error_message(Directory::open(&path)), refused);
     assert_eq!(error_message(Directory::create(&path, &SETTINGS)), refused);
+    std::fs::remove_file(path.join("SNAPSHOT")).unwrap();
+    assert_eq!(error_message(Directory::open(&path)), refused, "without its list of files");
     let refused = Directory::open_snapshot(directory.path()).unwrap_err().to_string();
     assert!(refused.contains("is not a snapshot"), "{refused}");
 }

@@ -17,6 +17,7 @@ use super::format::{
     record_bytes_max,
 };
 use super::index::{KeyId, Location, RecordMeta};
+use super::log::{FileDamage, FileMeta};
 use super::{FileStorage, is_expired};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId, zeroed};
@@ -354,7 +355,7 @@ impl<D: Disk> FileStorage<D> {
             }
             return Ok(());
         }
-        let bytes = bytes.map_err(|error| self.report_read_error(meta.location, error))?;
+        let bytes = bytes.map_err(|error| self.report_read_error(&meta, error))?;
         let start = offset_in_block(meta.location);
         match self.verify(key_id, &meta, &bytes[start..], needs_value) {
             Verdict::Valid { is_entire } => {
@@ -411,11 +412,17 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Counts and logs a failed read, and returns the error for the reader.
-    pub(super) fn report_read_error(&mut self, location: Location, error: &io::Error) -> ReadError {
+    pub(super) fn report_read_error(&mut self, meta: &RecordMeta, error: &io::Error) -> ReadError {
+        let location = meta.location;
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
         self.reads.error_count += 1;
         tracing::error!(directory = %self.directory, file, offset, %error, "cannot read a record");
+        // A record that salvage has left on a bad block is as good as corrupt, so a replica may replace it.
+        let FileDamage { is_salvaged, has_bad_blocks, .. } = self.log.file(location.file).damage;
+        if is_salvaged && has_bad_blocks {
+            self.report_corruption(meta);
+        }
         // Compaction frees the file if the error was transient.
         self.log.mark_damaged(location.file);
         ReadError::Disk { file, offset, reason: error.to_string() }
@@ -424,7 +431,11 @@ impl<D: Disk> FileStorage<D> {
     /// Pins a record for a ticket. Replaces an earlier copy that is stale or has only the key.
     fn insert_loaded(&mut self, key_id: KeyId, meta: &RecordMeta, data: ReadBytes, ticket: Ticket) {
         let location = meta.location;
-        let segment = self.log.file(location.file).id;
+        let FileMeta { id: segment, damage, .. } = *self.log.file(location.file);
+        if damage.has_bad_blocks && data.is_entire {
+            // The block has become readable again.
+            self.damaged_locations.remove(&location);
+        }
         let mut loaded = LoadedRecord { data, location, segment, pin_count: 1 };
         match self.reads.loaded.get_mut(&key_id) {
             Some(old) if old.location == location && old.data.is_entire => old.pin_count += 1,
@@ -469,7 +480,7 @@ impl<D: Disk> FileStorage<D> {
         let start = offset_in_block(meta.location);
         self.reads.read_count += 1;
         let result = match self.log.disk.read_blocking(meta.location.file, offset, &mut bytes) {
-            Err(error) => Err(self.report_read_error(meta.location, &error)),
+            Err(error) => Err(self.report_read_error(meta, &error)),
             Ok(()) => match self.verify(key_id, meta, &bytes[start..], true) {
                 Verdict::Valid { .. } => Ok(()),
                 Verdict::Truncated | Verdict::Corrupt => Err(self.report_corruption(meta)),

@@ -169,6 +169,8 @@ pub(crate) struct LsmStorage {
     counters: Stats,
     /// Counts of reads, records, commits and syncs.
     log_counters: LogStats,
+    /// True once the disk has failed a read.
+    has_bad_block: bool,
     /// A `Cell` because scans, which borrow the store immutably, count damage.
     damaged_count: Cell<u64>,
     observer: Option<Observer>,
@@ -282,6 +284,7 @@ impl LsmStorage {
             rng: Rng::with_seed(options.seed),
             counters: Stats::default(),
             log_counters: LogStats::default(),
+            has_bad_block: false,
             damaged_count: Cell::new(0),
             observer: None,
         };
@@ -589,11 +592,16 @@ impl LsmStorage {
     /// Counts and logs a failed read, and returns the error for the reader.
     fn report_read_error(&mut self, error: &fjall::Error) -> ReadError {
         self.log_counters.read_error_count += 1;
-        if matches!(error, fjall::Error::Storage(it) if !matches!(it, fjall::LsmError::Io(_))) {
-            // fjall does not name the file, so all damage counts as one.
-            if std::mem::replace(&mut self.log_counters.damaged_file_count, 1) == 0 {
+        // fjall does not name the file, so all damage counts as one.
+        match error {
+            fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
+                self.has_bad_block |= error.raw_os_error() == Some(libc::EIO);
+            }
+            fjall::Error::Storage(_) if self.log_counters.damaged_file_count == 0 => {
+                self.log_counters.damaged_file_count = 1;
                 self.mark_suspect();
             }
+            _ => {}
         }
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }

@@ -318,7 +318,7 @@ impl Log for LsmStorage {
             damaged_count: self.damaged_count.get() + u64::from(self.has_loss),
             // A block that cannot be read is never rewritten.
             unrepaired_count: self.damaged_count.get(),
-            damaged_file_count: self.log_counters.damaged_file_count
+            damaged_file_count: self.log_counters.damaged_file_count.max(self.has_bad_block.into())
                 + u64::from(self.writer.has_missing_files()),
             lost_count: u64::from(self.recovered_heads.is_none() || self.has_loss),
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),

@@ -33,12 +33,18 @@ struct BlockVersion {
 pub(super) struct File {
     durable: Vec<u8>,
     volatile: BTreeMap<usize, Vec<BlockVersion>>,
+    /// Reads that include one of these bytes fail, until it is overwritten.
+    pub(super) bad_offsets: Vec<usize>,
 }
 
 impl File {
     /// Creates a file whose contents, `bytes`, are all durable.
     pub(super) const fn new(bytes: Vec<u8>) -> Self {
-        Self { durable: bytes, volatile: BTreeMap::new() }
+        Self { durable: bytes, volatile: BTreeMap::new(), bad_offsets: Vec::new() }
+    }
+
+    pub(super) fn has_bad_block(&self, offset: usize, len: usize) -> bool {
+        self.bad_offsets.iter().any(|it| (offset..offset + len).contains(it))
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -263,6 +263,11 @@ impl SimulatedDisk {
         self.put(file, contents);
     }
 
+    /// Makes the reads of the block with this byte fail with `EIO`, until it is overwritten.
+    pub fn break_block(&self, file: FileId, offset: u64) {
+        self.file_mut(file).bad_offsets.push(to_usize(offset));
+    }
+
     /// Creates or replaces a file with this durable content.
     pub fn put(&self, file: FileId, bytes: Vec<u8>) {
         self.state.borrow_mut().files.insert(file, File::new(bytes));

@@ -162,7 +162,7 @@ impl DiskState {
             return Err(Errno::IO.into());
         }
         self.check_read(file, offset, buffer)?;
-        self.maybe_fail_read()?;
+        self.maybe_fail_read(file, offset, buffer.len())?;
         self.fill_buffer(file, offset, buffer);
         self.hash_values(&[u64::from(file.0), offset, xxh3_64(buffer)]);
         Ok(())
@@ -275,7 +275,7 @@ impl DiskState {
             }
             Op::Sync { file } => self.sync(*file, item.started_at),
             Op::Read { file, offset, buffer } => {
-                self.maybe_fail_read()?;
+                self.maybe_fail_read(*file, *offset, buffer.len())?;
                 if !item.is_filled {
                     self.fill_buffer(*file, *offset, buffer);
                 }
@@ -290,8 +290,10 @@ impl DiskState {
         }
     }
 
-    fn maybe_fail_read(&mut self) -> io::Result<()> {
-        if self.chance(self.faults.read_failure) {
+    fn maybe_fail_read(&mut self, file: FileId, offset: u64, len: usize) -> io::Result<()> {
+        let is_bad =
+            self.files.get(&file).is_some_and(|it| it.has_bad_block(to_usize(offset), len));
+        if self.chance(self.faults.read_failure) || is_bad {
             self.counts.failed_read_count += 1;
             return Err(Errno::IO.into());
         }
@@ -328,6 +330,7 @@ impl DiskState {
             file.write_failed(offset, bytes, self.now, &mut self.rng);
             return Err(Errno::NOSPC.into());
         }
+        file.bad_offsets.retain(|it| !(offset..offset + bytes.len()).contains(it));
         if is_durable {
             file.write_durable(offset, bytes);
         } else {

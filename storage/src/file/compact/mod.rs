@@ -25,14 +25,17 @@
 //!   processed, so space stays bounded under any load.
 
 mod copy;
+mod probe;
 mod salvage;
 mod shortage;
 
 use std::io;
+use std::task::Poll;
 use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
+use self::probe::Probe;
 use super::FileStorage;
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, peek_record, read_record, size_u32,
@@ -133,6 +136,10 @@ struct Job {
     has_skipped: bool,
     /// When the dead data was last measured.
     measured_at: Instant,
+    /// Length of the chunk that was last requested, in bytes.
+    chunk_bytes: usize,
+    /// Present while a chunk that has failed is read block by block.
+    probe: Option<Probe>,
     stage: Stage,
 }
 
@@ -350,6 +357,8 @@ impl<D: Disk> FileStorage<D> {
             .or_else(|| self.pick_segment())
             .or_else(|| self.pick_for_damage());
         if selected.is_none() {
+            // Only a running job gives clients credit, so they would wait forever.
+            self.log.set_credit(None);
             self.compaction.next_pick_at = self.log.now() + PICK_INTERVAL;
         }
         selected
@@ -428,6 +437,8 @@ impl<D: Disk> FileStorage<D> {
             is_urgent: true,
             has_skipped: false,
             measured_at: self.log.now(),
+            chunk_bytes: 0,
+            probe: None,
             stage,
         }
     }
@@ -484,9 +495,13 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         let mut buffer = std::mem::take(&mut self.compaction.buffer);
-        buffer.resize(bytes.min(remaining), 0);
-        let offset = job.offset as u64;
-        let id = self.log.disk.submit(Op::Read { file: job.file, offset, buffer });
+        job.chunk_bytes = bytes.min(remaining);
+        buffer.resize(job.chunk_bytes, 0);
+        self.read_for_job(job, job.offset, buffer);
+    }
+
+    fn read_for_job(&mut self, job: &mut Job, offset: usize, buffer: Buffer) {
+        let id = self.log.disk.submit(Op::Read { file: job.file, offset: offset as u64, buffer });
         job.stage = Stage::Reading { id, started_at: self.log.now() };
     }
 
@@ -503,7 +518,12 @@ impl<D: Disk> FileStorage<D> {
             pause_until = pause_until.max(started_at + self.background_io_time(buffer.len()));
         }
         self.compaction.pause_until = Some(pause_until);
-        let (Ok(()), Some(bytes)) = (result, buffer) else {
+        let Poll::Ready(chunk) = self.collect_chunk(&mut job, buffer.filter(|_| result.is_ok()))
+        else {
+            self.compaction.job = Some(job);
+            return;
+        };
+        let Some(bytes) = chunk else {
             let reason = format!("it cannot be read: {result:?}");
             // The error may be transient, so a file is given up only at its second.
             let file = self.log.file_mut(job.file);

@@ -56,6 +56,8 @@ pub(in crate::file) struct FileDamage {
     pub(in crate::file) is_truncated: bool,
     /// True if compaction has copied all the records that it could read.
     pub(in crate::file) is_salvaged: bool,
+    /// True if compaction could not read some blocks, although the disk served others.
+    pub(in crate::file) has_bad_blocks: bool,
 }
 
 /// The in-memory metadata of a WAL file.

@@ -58,7 +58,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::commit::{Commit, InFlight};
-pub(super) use self::files::{FileMeta, FileState, OldestSegments};
+pub(super) use self::files::{FileDamage, FileMeta, FileState, OldestSegments};
 pub(super) use self::ledger::{LedgerFile, LedgerWriter};
 use self::oversized::Oversized;
 use self::pacing::Pacing;

@@ -470,7 +470,7 @@ impl<D: Disk> FileStorage<D> {
     fn read_error(&mut self, wanted: &ChunkRecord, result: &io::Result<()>) -> Option<ReadError> {
         self.index.find(wanted.key_id).filter(|it| *it == wanted.meta)?;
         if let Err(error) = result {
-            return Some(self.report_read_error(wanted.meta.location, error));
+            return Some(self.report_read_error(&wanted.meta, error));
         }
         let error = self.report_corruption(&wanted.meta);
         self.repair_from_cache(wanted.key_id, &wanted.meta);

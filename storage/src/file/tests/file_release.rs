@@ -182,3 +182,27 @@ fn rewrites_of_linked_records_spare_the_reserve() {
         fx.commit();
     }
 }
+
+/// Compaction cannot free linked files on a full disk, so writes must not wait for it.
+#[test]
+fn writes_end_while_links_keep_a_disk_full() {
+    let capacity_bytes = Some(40 * u64::from(SEGMENT_BYTES));
+    let disk = SimulatedDisk::new(1, Faults { capacity_bytes, ..Faults::NONE });
+    let links = Rc::new(RefCell::new(Links::default()));
+    let mut fx = Fixture::open(LinkedDisk { disk, links: Rc::clone(&links) }, small_options());
+    let set = |fx: &mut Fixture<LinkedDisk>, number| loop {
+        match fx.write(&key(number), Some(&[7; 3_000]), None) {
+            Err(Error::Busy(ticket)) => fx.wait_for(ticket).unwrap(),
+            result => break result.is_ok(),
+        }
+    };
+    let count = (0..).take_while(|it| set(&mut fx, *it)).count() as u32;
+    fx.commit();
+    let sealed = fx.store.log.numbered_files().filter(|it| it.1.state == FileState::Sealed);
+    links.borrow_mut().shared.extend(sealed.map(|it| it.0));
+    (0..count).filter(|it| it % 8 != 0).for_each(|it| fx.delete(&key(it)));
+    for number in count..count + 2_000 {
+        fx.tick_after(Duration::from_millis(10));
+        set(&mut fx, number);
+    }
+}

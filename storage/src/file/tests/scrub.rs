@@ -122,3 +122,34 @@ fn salvage_identifies_the_records_that_it_leaves() {
     let lost: BTreeSet<_> = before.difference(&versions(&fx)).map(|it| it.0).collect();
     assert_eq!(lost, [3, 5].map(|number| contract::token_of(&key(number))).into());
 }
+
+/// Only the records on the block need a replica, and the file is freed once they have been replaced.
+#[test]
+fn records_on_a_bad_block_can_be_repaired() {
+    let (mut fx, _, model) = open_with_scrub(6, 0, SimulatedDisk::break_block);
+    let before = versions(&fx);
+    run_for(&mut fx, 2 * INTERVAL);
+    let lost: BTreeMap<_, _> = before.difference(&versions(&fx)).copied().collect();
+    assert!(lost.contains_key(&contract::token_of(&key(3))) && lost.len() <= 6, "{lost:?}");
+    for (key, value) in &model {
+        let token = contract::token_of(key);
+        if let Some(version) = lost.get(&token) {
+            let applied = fx.store.apply(token, &Mutation::new(key, Some(value), *version), fx.now);
+            assert_eq!(applied, Ok(Applied::Won { replaced: true }));
+        }
+    }
+    run_for(&mut fx, INTERVAL);
+    assert_eq!((fx.stats().damaged_file_count, versions(&fx)), (0, before));
+    fx.assert_contents(&model);
+}
+
+#[test]
+fn outage_of_the_disk_marks_no_record() {
+    let (mut fx, disk, model) = open_with_scrub(7, 0, |_, _, _| {});
+    let before = versions(&fx);
+    disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
+    run_for(&mut fx, 2 * INTERVAL);
+    disk.set_faults(Faults::NONE);
+    assert_eq!(versions(&fx), before);
+    fx.assert_contents(&model);
+}
