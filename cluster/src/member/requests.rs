@@ -2,11 +2,12 @@
 
 use super::{DEFERRED_COUNT_MAX, LOOPBACK, MemberOutput, Membership};
 use crate::identity::Sender;
-use crate::model::MemberId;
 use crate::model::time::Now;
+use crate::model::{MemberId, NodeId};
 use crate::swim;
 use crate::topology::consensus::{self, ReplyTo, Request, Response};
-use crate::topology::{Change, Refusal};
+use crate::topology::{Change, Member, Refusal};
+use crate::wire::VERSION_ANNOUNCED_EVICTION;
 
 impl Membership {
     pub(super) fn on_request(
@@ -50,8 +51,22 @@ impl Membership {
     }
 
     /// Returns true if the request would evict a member that this node can reach.
+    ///
+    /// The objection belongs in phase 1. Once an eviction may have been chosen, every later proposal must
+    /// complete it, so an objection in phase 2 would block all changes while the member is alive.
     fn would_evict_live_member(&self, request: &Request) -> bool {
-        let Request::Accept { change: Change::Evict { id }, .. } = request else { return false };
-        !self.unreachable.contains_key(&MemberId(*id))
+        let Some(topology) = self.state.as_ref().map(|it| &it.topology) else { return false };
+        let id = match request {
+            Request::Prepare { evicted, .. } if *evicted != 0 => {
+                topology.by_node(NodeId(*evicted)).map(Member::id)
+            }
+            Request::Accept { change: Change::Evict { id }, .. }
+                if topology.version < VERSION_ANNOUNCED_EVICTION =>
+            {
+                Some(MemberId(*id))
+            }
+            _ => None,
+        };
+        id.is_some_and(|id| !self.unreachable.contains_key(&id))
     }
 }

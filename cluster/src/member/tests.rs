@@ -211,6 +211,23 @@ impl Net {
         self
     }
 
+    /// Makes a node propose a change without any checks.
+    fn propose(&mut self, number: u16, change: Change) {
+        let now = self.now();
+        let member = &mut self.nodes.get_mut(&address(number)).unwrap().member;
+        member.send_to_consensus(now, consensus::Input::Propose(change));
+        member.drain(now);
+        member.defer_outputs();
+        self.drain(address(number));
+    }
+
+    /// Completes the disk write of a node, if it has one.
+    fn complete_write(&mut self, number: u16) {
+        if self.nodes[&address(number)].member.deferred.is_some() {
+            self.handle(address(number), Input::Persisted);
+        }
+    }
+
     /// Kills a node and returns its persisted state.
     fn kill(&mut self, number: u16) -> Option<Vec<u8>> {
         self.nodes.remove(&address(number)).expect("the node is running").persisted
@@ -491,14 +508,36 @@ fn eviction_spares_members_that_most_voters_reach() {
     let base = net.state(2).topology.clone();
     let fourth = net.nodes[&address(4)].member.consensus.local().member.id;
     // The first node believes that the member is dead and proposes to evict it.
-    let now = net.now();
-    let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    member.send_to_consensus(now, consensus::Input::Propose(Change::Evict { id: fourth }));
-    member.drain(now);
-    member.defer_outputs();
-    net.drain(address(1));
+    net.propose(1, Change::Evict { id: fourth });
     net.run(Duration::from_secs(10));
     assert_eq!(net.state(2).topology.gone, base.gone);
+}
+
+/// The member returns after each step of the vote. The others hear of that before they take the next one.
+#[test]
+fn return_during_an_eviction_blocks_no_change() {
+    for step_count in 0..6 {
+        let mut net = Net::default().with_nodes(5);
+        let id = net.nodes[&address(5)].member.consensus.local().member.id;
+        let persisted = net.kill(5);
+        net.run(Duration::from_secs(20));
+        net.propose(1, Change::Evict { id });
+        net.is_disk_slow = true;
+        for _ in 0..step_count {
+            net.run(STEP);
+            (1..=4).for_each(|number| net.complete_write(number));
+        }
+        let proposer = net.kill(1);
+        net.packets.clear();
+        net.is_disk_slow = false;
+        (2..=4).for_each(|number| net.complete_write(number));
+        net.start(5, 1, persisted);
+        net.start(1, 1, proposer);
+        net.run(Duration::from_secs(20));
+        net.propose(2, Change::SetReplicas { count: 2, acks_min: None });
+        net.run(Duration::from_secs(20));
+        assert_eq!(net.state(3).topology.replica_count, 2, "after {step_count} steps");
+    }
 }
 
 /// The member is stalled and the others have restarted, so none of them has ever heard from it.
@@ -556,6 +595,7 @@ fn impersonated_requests_are_refused() {
             ballot,
             must_freeze: false,
             spared: 0,
+            evicted: 0,
         },
         Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },
         Request::Join { member: moved, cluster: topology.cluster, is_empty: true, replaces },

@@ -105,6 +105,9 @@ pub const VERSION_STREAMS: u16 = 27;
 /// The first version with [`ComparedWithGaps`](message::ReplyKind::ComparedWithGaps).
 pub const VERSION_GAPS: u16 = 27;
 
+/// The first version in which a proposer announces the eviction of a member in phase 1.
+pub(crate) const VERSION_ANNOUNCED_EVICTION: u16 = 27;
+
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;

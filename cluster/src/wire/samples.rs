@@ -101,7 +101,14 @@ fn requests() -> Vec<Request> {
     let replaces = "n1".to_owned();
     vec![
         Request::Fetch(STAMP),
-        Request::Prepare { update: update(), base, ballot, must_freeze: true, spared: 0 },
+        Request::Prepare {
+            update: update(),
+            base,
+            ballot,
+            must_freeze: true,
+            spared: 0,
+            evicted: 0,
+        },
         Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },
         Request::Learn(TopologyUpdate::Snapshot(Box::new(topology()))),
         Request::Join { member: small_member(3), cluster: 7, is_empty: true, replaces },

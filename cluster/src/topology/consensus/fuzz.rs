@@ -104,6 +104,7 @@ impl Observed {
                 ballot: self.ballot(source),
                 must_freeze: source.flag(),
                 spared: 0,
+                evicted: 0,
             },
             2 => Request::Accept {
                 update: self.update(source),

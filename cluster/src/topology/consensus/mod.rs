@@ -393,7 +393,7 @@ impl Consensus {
                 let response = self.on_join(now, member, claim);
                 self.respond(reply_to, response);
             }
-            Request::Prepare { update, base, ballot, must_freeze, spared } => {
+            Request::Prepare { update, base, ballot, must_freeze, spared, .. } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
                     return self.respond(reply_to, response);
                 }

@@ -19,7 +19,7 @@ use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
 use super::{CHANGE_TIMEOUT, PROMISE_TIMEOUT};
 use crate::model::time::{Instant, WallTime};
-use crate::model::{NodeId, Timestamp};
+use crate::model::{MemberId, NodeId, Timestamp};
 use crate::topology::replica_set::majority;
 use crate::topology::{Change, FlushScope, Member, Topology};
 
@@ -109,7 +109,11 @@ impl Proposal {
         } else {
             let must_freeze = frozen != FlushScope::NONE;
             let spared = if must_freeze { !frozen.0 } else { 0 };
-            Request::Prepare { update, base, ballot, must_freeze, spared }
+            let evicted = match self.change {
+                Change::Evict { id } => self.base.member(MemberId(id)).map_or(0, |it| it.node),
+                _ => 0,
+            };
+            Request::Prepare { update, base, ballot, must_freeze, spared, evicted }
         }
     }
 

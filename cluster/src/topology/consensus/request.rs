@@ -27,6 +27,9 @@ pub enum Request {
         /// The complement of the [`FlushScope`](crate::topology::FlushScope) to freeze. In protocol 26, this
         /// is zeroed padding.
         spared: u16,
+        /// The number of the member that the proposer wants to evict, or 0. A voter that can reach it promises
+        /// nothing. In protocol 26, this is zeroed padding.
+        evicted: u16,
     },
     /// Phase 2a: accept a change for the epoch after `base`.
     Accept {

@@ -63,7 +63,14 @@ fn resolve(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)
 /// Returns a prepare request for the epoch after `base`.
 fn prepare(base: &Topology, ballot: Ballot) -> Request {
     let update = TopologyUpdate::UpToDate;
-    Request::Prepare { update, base: Stamp::new(base), ballot, must_freeze: true, spared: 0 }
+    Request::Prepare {
+        update,
+        base: Stamp::new(base),
+        ballot,
+        must_freeze: true,
+        spared: 0,
+        evicted: 0,
+    }
 }
 
 fn accept(base: &Topology, ballot: Ballot, change: Change) -> Request {
@@ -435,8 +442,14 @@ fn lagging_voter_catches_up_within_the_attempt() {
     assert_eq!(ask(&mut consensus, 2, prepare(&next, EARLY)), [lagging]);
     let (changes, latest) = (vec![join], Stamp::new(&next));
     let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes, latest };
-    let again =
-        Request::Prepare { update, base: latest, ballot: EARLY, must_freeze: false, spared: 0 };
+    let again = Request::Prepare {
+        update,
+        base: latest,
+        ballot: EARLY,
+        must_freeze: false,
+        spared: 0,
+        evicted: 0,
+    };
     let promised = Output::Response(ReplyTo(3), promised_by(2, EARLY));
     assert_eq!(ask(&mut consensus, 3, again).last(), Some(&promised));
     assert_eq!(consensus.current(), Some(&next));
