@@ -1,8 +1,11 @@
 //! The keyspace event `expired`: without faults, each subscriber receives each expiry once.
 
+use std::time::Duration;
+
 use gridkv_cluster::wire::VERSION_EXPIRIES;
 use gridkv_tests::client::{Client, integer};
 use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::stall::{Pace, retry_on_stall};
 use gridkv_tests::wait_for;
 
 const KEY_COUNT: usize = 40;
@@ -138,4 +141,25 @@ fn next_replica_reports_while_first_is_down() {
     cluster.start_all();
     cluster.wait_until_ready();
     assert_no_other_events(&mut client, &mut subscribers);
+}
+
+/// The writer reports the expiries of its values, but is too full to store their renewals.
+#[test]
+#[ignore = "slow"]
+fn outdated_replica_reports_no_renewed_key() {
+    retry_on_stall(|| {
+        let mut cluster = start(3, Spec::memory().with("--cores 1"));
+        let mut subscribers: Vec<_> = cluster.connect_all().into_iter().map(subscribe).collect();
+        let mut writer = cluster.members[0].connect_at("all");
+        let mut other = cluster.members[1].connect();
+        let (renewed, expired, value) = (keys("renewed"), keys("expired"), "v".repeat(1_000));
+        let mut pace = Pace::new(Duration::from_millis(990));
+        set_expiring(&mut writer, &[&renewed[..], &expired].concat());
+        writer.cmd_ok("CONFIG SET maxmemory 1");
+        other.pipeline(renewed.iter().map(|key| format!("SET {key} {value} EX 600")));
+        pace.check()?;
+        assert_events(&mut subscribers, &expired);
+        assert_no_other_events(&mut other, &mut subscribers);
+        Ok(())
+    });
 }

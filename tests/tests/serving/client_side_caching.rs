@@ -172,3 +172,26 @@ fn racing_reads_leave_no_stale_value() {
     }
     node.stop();
 }
+
+/// The invalidation for a write may be sent before the reply to a read that has seen that write.
+#[test]
+fn earlier_write_does_not_end_the_tracking_of_a_read() {
+    let node = Node::on_two_cores();
+    let (mut cache, mut writer) = (tracking_client(&node, ""), node.connect());
+    for key in node.key_per_shard() {
+        cache.send(&["XREAD", "BLOCK", "0", "STREAMS", &key, "0"]);
+        gridkv_tests::wait_for("the read blocks", || {
+            writer.cmd_text("INFO clients").contains("blocked_clients:1")
+        });
+        writer.cmd(&format!("XADD {key} 1 field value"));
+        let replies = [cache.reply_text(), cache.reply_text()];
+        let invalidation = format!("invalidate {key}");
+        if replies[0] == invalidation {
+            writer.cmd(&format!("XADD {key} 2 field value"));
+            assert_eq!(cache.reply_text(), invalidation);
+        } else {
+            assert_eq!(replies[1], invalidation);
+        }
+    }
+    node.stop();
+}

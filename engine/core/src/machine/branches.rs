@@ -64,7 +64,7 @@ struct Branch {
     state: BranchState,
     access: Access,
     is_exclusive: bool,
-    /// True once a flush has hidden all keys of the core from other threads.
+    /// True once it has hidden all keys of the core from other threads.
     hides_all: bool,
     noloop_client: u64,
     tokens: SmallVec<[Token; 8]>,
@@ -479,7 +479,8 @@ impl Core {
             if let Some(Query { token, frozen_through: Some(last), .. }) = query {
                 self.locks.freeze(*token, *last);
             }
-            if branch.access == Access::Any
+            // While time stands still, a read could return a key that has expired.
+            if (branch.access == Access::Any || execution.stops_time)
                 && execution.has_run()
                 && !std::mem::replace(&mut branch.hides_all, true)
             {
@@ -488,7 +489,6 @@ impl Core {
                 self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::lock_all));
             }
             if execution.stops_time && execution.has_run() {
-                self.locks.freeze(Token::MIN, Token::MAX);
                 self.shards.stop_time();
             }
             execution.serve(self.id, &mut self.shards)?;

@@ -19,7 +19,7 @@ use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 use super::events::Event;
-use super::expiries::{ExpiryReporter, Recipients};
+use super::expiries::{Expiry, ExpiryReporter, Recipients};
 use crate::root::{is_maintained, type_name};
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
@@ -92,8 +92,14 @@ pub struct ChangedKeys {
     /// The same for events that no other node of the cluster generates.
     pub(crate) cluster_events: RefCell<Vec<u8>>,
     expiry_reporter: RefCell<ExpiryReporter>,
+    /// The expiries that this node reports to the cluster, once they have been confirmed.
+    pub(crate) expiries: RefCell<Vec<Expiry>>,
     /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
     pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
+}
+
+const fn expired(key: &[u8]) -> Event<'_> {
+    Event { class: b'x', name: b"expired", key }
 }
 
 impl ExpiryObserver for ChangedKeys {
@@ -200,12 +206,22 @@ impl ChangedKeys {
     }
 
     fn record_expiry(&self, token: Token, key: &[u8], writer: NodeId, expired_at: WallTime) {
-        let events = match self.expiry_reporter.borrow().recipients(token, writer, expired_at) {
-            Recipients::Nobody => return,
-            Recipients::Node => &self.events,
-            Recipients::Cluster => &self.cluster_events,
-        };
-        Event { class: b'x', name: b"expired", key }.encode(&mut events.borrow_mut());
+        match self.expiry_reporter.borrow().recipients(token, writer, expired_at) {
+            Recipients::Nobody => {}
+            Recipients::Node => expired(key).encode(&mut self.events.borrow_mut()),
+            Recipients::Cluster => {
+                self.expiries.borrow_mut().push(Expiry {
+                    key: key.to_vec(),
+                    token,
+                    at: expired_at,
+                });
+            }
+        }
+    }
+
+    /// Sends the event of an expiry to all members.
+    pub(crate) fn on_expiry_confirmed(&self, key: &[u8]) {
+        expired(key).encode(&mut self.cluster_events.borrow_mut());
     }
 
     #[cold]
@@ -294,6 +310,7 @@ impl ChangedKeys {
             || !self.awaited.borrow().is_empty()
             || !self.events.borrow().is_empty()
             || !self.cluster_events.borrow().is_empty()
+            || !self.expiries.borrow().is_empty()
             || self.timers.borrow().is_due(now)
     }
 

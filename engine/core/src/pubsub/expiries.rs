@@ -4,11 +4,19 @@
 //! replica that wrote the value reports it to all members, because a broken link or a full disk may have kept
 //! the value from the others. If the writer is dead or no replica, the first live replica reports it. This
 //! needs no coordination, but an event can be lost or repeated while the members disagree about who is alive,
-//! or when the replicas of a slot change.
+//! or when the replicas of a slot change. The reporter first confirms that it has missed no renewal.
 
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_EXPIRIES;
 use gridkv_cluster::{NodeId, Token, WallTime};
+
+/// The expiry of a value, as one replica has noticed it.
+#[derive(Debug)]
+pub(crate) struct Expiry {
+    pub(crate) key: Vec<u8>,
+    pub(crate) token: Token,
+    pub(crate) at: WallTime,
+}
 
 /// The subscribers to which this node reports an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,7 +29,7 @@ pub mod announcer;
 pub mod changed;
 pub mod directory;
 pub mod events;
-mod expiries;
+pub(crate) mod expiries;
 pub mod fanout;
 pub mod gaps;
 pub mod generations;

@@ -266,7 +266,10 @@ fn trackers_are_notified_once_per_read() {
     let mut notified = |key: &[u8], writer| {
         let (mut entries, mut notified) = (Vec::new(), Vec::new());
         Entry::Changed { key, writer }.encode(&mut entries);
-        trackers.invalidate(&entries, |client, _, _| notified.push(client));
+        trackers.invalidate(&entries, |client, _, _| {
+            notified.push(client);
+            false
+        });
         notified
     };
     assert_eq!(notified(b"a", 2), [1]);

@@ -1,7 +1,8 @@
 //! Key tracking for the client-side caches of one core's clients: the keys that each client has
 //! read, and the prefixes that it subscribes to.
 //!
-//! A key is recorded before its read is dispatched, so no change after the read can be missed. Only
+//! A key is recorded before its read is dispatched, so no change after the read can be missed. A change
+//! that is reported before the reply has been sent may precede the read, so the key stays tracked. Only
 //! a 64-bit keyed hash is stored, because an invalidation carries its key. As in Valkey, keys are
 //! tracked by name, regardless of their database.
 
@@ -94,7 +95,7 @@ impl<C> TrackingTable<C> {
             }
         }
         if self.clients.is_empty() {
-            self.flush();
+            self.clear();
         }
         true
     }
@@ -111,30 +112,33 @@ impl<C> TrackingTable<C> {
     }
 
     /// Returns true if the table has more than `read_count_max` reads, so that
-    /// [`TrackingTable::flush`] must be called. Zero means no limit.
+    /// [`TrackingTable::clear`] must be called. Zero means no limit.
     #[inline]
     pub fn is_over_limit(&self, read_count_max: usize) -> bool {
         self.reads.len() > read_count_max && read_count_max > 0
     }
 
-    /// Forgets all reads. Returns the clients whose caches must be flushed.
-    pub fn flush(&mut self) -> Vec<u64> {
+    /// Forgets all reads. The caches of all clients must be flushed.
+    pub fn clear(&mut self) {
         self.reads.clear();
         self.key_count = 0;
-        self.clients.keys().copied().collect()
     }
 
     /// Calls `notify` with each affected client and the keys that it must drop. `None` means all
     /// keys. A broadcast passes stored keys, which identify their databases, instead of names.
+    ///
+    /// `notify` returns true if the client awaits the reply to a read, in which case its key stays tracked.
     pub fn invalidate(
         &mut self,
         entries: &[u8],
-        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
+        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>) -> bool,
     ) {
         if Entry::decode_all(entries).any(|entry| entry == Entry::Flushed) {
-            for client in self.flush() {
-                notify(client, &self.clients[&client], None);
-            }
+            let clients = self.clients.iter();
+            let readers: BTreeSet<_> =
+                clients.filter(|(id, it)| notify(**id, it, None)).map(|it| *it.0).collect();
+            self.reads.retain(|(_, client)| readers.contains(client));
+            self.key_count = self.reads.iter().map(|it| it.0).collect::<BTreeSet<_>>().len();
             return;
         }
         let mut changed = Vec::new();
@@ -142,20 +146,16 @@ impl<C> TrackingTable<C> {
             let Entry::Changed { key: stored, writer } = entry else { continue };
             let key = name_of(stored);
             let hash = xxh3_64_with_seed(key, self.seed);
-            // A client that is not notified of its own write may keep caching the key.
-            let skips_own = |(options, _): &(Options, C)| options.skips_own_writes;
-            let is_notified = |&(_, client): &(u64, u64)| {
-                client != writer || !self.clients.get(&client).is_some_and(skips_own)
-            };
-            let read_count = self.reads.len();
-            for (_, client) in self.reads.extract_if((hash, 0)..=(hash, u64::MAX), is_notified) {
-                if let Some(tracker @ (options, _)) = self.clients.get(&client)
-                    && options.mode != Mode::Broadcast
-                {
-                    notify(client, tracker, Some(&[key]));
+            let is_used_up = |&(_, client): &(u64, u64)| match self.clients.get(&client) {
+                // A client that is not notified of its own write may keep caching the key.
+                Some((options, _)) if client == writer && options.skips_own_writes => false,
+                Some(tracker @ (options, _)) if options.mode != Mode::Broadcast => {
+                    !notify(client, tracker, Some(&[key]))
                 }
-            }
-            self.key_count -= usize::from(self.reads.len() < read_count && !self.is_tracked(hash));
+                _ => true,
+            };
+            let count = self.reads.extract_if((hash, 0)..=(hash, u64::MAX), is_used_up).count();
+            self.key_count -= usize::from(count > 0 && !self.is_tracked(hash));
             if !self.prefixes.is_empty() {
                 changed.push((key, stored, writer));
             }
@@ -167,7 +167,7 @@ impl<C> TrackingTable<C> {
     fn notify_prefixes(
         &self,
         mut changed: Vec<(&[u8], &[u8], u64)>,
-        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
+        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>) -> bool,
     ) {
         // Sorting makes the keys with a common prefix adjacent.
         changed.sort_unstable();

@@ -14,7 +14,6 @@
 //!   in flight. One that is alone with its excess removes it in a geometric series of rounds.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::model::archive::Packed as _;
@@ -22,6 +21,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now, Token};
 use rustc_hash::FxHashMap;
 
+use super::job_results::JobResults;
 use super::{QueuedRequest, Replication};
 use crate::error::{Error, Result};
 use crate::exec::equivalent::OwnedArgs;
@@ -45,15 +45,8 @@ const LATENCY_TARGET: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(20);
 const REPORT_COUNT: usize = 256;
 
-/// The finished requests, each with true if it removed a value. A job must be `Send`.
-#[derive(Clone, Default)]
-struct Results(Arc<Mutex<Vec<(Victim, bool)>>>);
-
-impl Results {
-    fn lock(&self) -> MutexGuard<'_, Vec<(Victim, bool)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+/// The finished requests, each with true if it removed a value.
+type Results = JobResults<(Victim, bool)>;
 
 /// The evictions that one core has in flight.
 #[derive(Default)]
@@ -146,6 +139,7 @@ impl Replication {
             let job = EvictionJob { victim, has_removed: false, results: results.clone() };
             self.queued.push_back(QueuedRequest::job(Box::new(job)));
         }
+        shard.evictions.is_active = *bytes > 0;
     }
 }
 

@@ -39,9 +39,11 @@ mod barrier;
 mod client_order;
 mod commands;
 mod eviction;
+mod expiries;
 mod flow;
 mod flush;
 mod incoming;
+mod job_results;
 mod outgoing;
 pub mod readiness;
 mod reads;
@@ -68,12 +70,13 @@ use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
 };
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
 };
-use gridkv_storage::ReadError;
 use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
+use gridkv_storage::{LogPosition, ReadError};
 
 use self::client_order::ClientOrder;
 use self::commands::CoordinatedRequest;
@@ -144,7 +147,10 @@ pub struct Replication {
     unconnected: BTreeSet<NodeId>,
     flush: FlushProgress,
     evictor: eviction::Evictor,
+    confirmations: expiries::Confirmations,
     slot_cleanup: SlotCleanup,
+    /// A report of backfills, and the positions up to which the logs must be durable before it is sent.
+    unsynced_backfills: Option<(Vec<Backfill>, Vec<LogPosition>)>,
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
     /// [`Instant::ZERO`] before the first event.
@@ -227,7 +233,9 @@ impl Replication {
             unconnected: BTreeSet::new(),
             flush: FlushProgress::default(),
             evictor: eviction::Evictor::default(),
+            confirmations: expiries::Confirmations::default(),
             slot_cleanup: SlotCleanup::default(),
+            unsynced_backfills: None,
             tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
             last_event_at: Instant::ZERO,
@@ -323,6 +331,7 @@ impl Replication {
             self.watermarks.next_deadline(),
             self.flush.next_deadline(),
             self.evictor.next_deadline(),
+            self.confirmations.next_deadline(),
             self.slot_cleanup.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -388,7 +397,9 @@ impl Replication {
         self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
         self.advance_tombstone_gc(shards);
+        self.report_synced_backfills(shards);
         self.advance_eviction(now, shards);
+        self.advance_expiries(now.at, shards);
         self.advance_watermarks(now, shards);
         self.drain(now, shards);
         has_started || has_expired || is_wait_over

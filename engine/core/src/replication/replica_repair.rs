@@ -129,12 +129,25 @@ impl Replication {
                     self.report_when_durable(now, shards, round, floor);
                 }
                 AntiEntropyOutput::Purge(token, version) => self.schedule_removal(token, version),
+                // The old replicas then delete their records, however old those are.
                 AntiEntropyOutput::Backfilled(backfills) => {
-                    self.outputs.push_back(ReplicationOutput::Backfilled(backfills));
+                    self.unsynced_backfills.get_or_insert_with(|| {
+                        (backfills, shards.iter_mut().map(|it| it.request_commit()).collect())
+                    });
+                    self.report_synced_backfills(shards);
                 }
             }
         }
         has_work
+    }
+
+    /// Reports the backfills that wait for the logs, once their records are durable.
+    #[inline]
+    pub(super) fn report_synced_backfills(&mut self, shards: &Shards) {
+        let synced = self.unsynced_backfills.take_if(|(_, positions)| {
+            shards.iter().zip(positions).all(|(shard, position)| shard.is_durable(*position))
+        });
+        self.outputs.extend(synced.map(|(backfills, _)| ReplicationOutput::Backfilled(backfills)));
     }
 
     /// Starts the repair `id` unless it has already started, and returns its progress on this core.

@@ -261,7 +261,7 @@ impl<H: Host> Session<H> {
     /// Records the keys of a request that a client with tracking may cache.
     #[cold]
     pub(super) fn track_reads(&mut self, host: &mut H, command: &Command, args: &[&[u8]]) {
-        let id = self.client.id;
+        let (id, mut is_reading) = (self.client.id, self.awaits_tracked_read());
         let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
 
         let mut is_cached = match tracking.mode {
@@ -275,6 +275,7 @@ impl<H: Host> Session<H> {
             is_cached |= command.has(Flag::SetsCaching) && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
                 command.key_args(args).iter().for_each(|key| host.on_tracked_read(id, key));
+                is_reading = true;
             }
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
@@ -291,5 +292,15 @@ impl<H: Host> Session<H> {
             }
             Some(_) => {}
         }
+        self.client.tracking.iter_mut().for_each(|it| it.is_reading = is_reading);
+    }
+
+    /// Returns true if the reply to a tracked read may be unsent.
+    pub fn awaits_tracked_read(&mut self) -> bool {
+        let is_busy = !self.is_drained();
+        self.client.tracking.as_mut().is_some_and(|tracking| {
+            tracking.is_reading &= is_busy;
+            tracking.is_reading
+        })
     }
 }

@@ -16,6 +16,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 32;
 pub(crate) struct Evictions {
     /// True for a replica with a memory limit and an eviction policy.
     pub(crate) is_enabled: bool,
+    /// True while evictions that it has requested are in flight.
+    pub(crate) is_active: bool,
     pub(super) ranks_by_use: bool,
     /// The reads that have not been reported to the replicas of their keys.
     pub(crate) reads: Vec<Token>,
@@ -53,6 +55,11 @@ impl Shard {
         let charge = self.replica.store().charged_bytes().zip(self.memory_limit());
         let excess = charge.map_or(0, |(bytes, (limit, _))| bytes.saturating_sub(limit));
         excess.saturating_sub(self.owners.orphan_bytes())
+    }
+
+    /// Returns true if the shard is a replica that has requested evictions and not yet counted them.
+    pub const fn is_evicting(&self) -> bool {
+        self.evictions.is_enabled && self.evictions.is_active
     }
 
     pub(crate) fn choose_victim(&mut self, excluded: &dyn Fn(Token) -> bool) -> Option<Victim> {

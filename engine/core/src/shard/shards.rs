@@ -215,7 +215,7 @@ impl Shards {
         }
     }
 
-    /// Keeps all keys from expiring until [`Shards::resume_time`]. The caller must prevent writes.
+    /// Keeps all keys from expiring until [`Shards::resume_time`]. The caller must prevent other requests.
     pub(crate) fn stop_time(&mut self) {
         self.withheld_now = self.withheld_now.or_else(|| self.shards.first().map(View::now));
     }

@@ -136,6 +136,7 @@ impl Server {
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
             has_caching_override: false,
+            is_reading: false,
             charge,
         };
         if client.tracking.replace(Box::new(tracking)).is_none() {
@@ -161,7 +162,10 @@ impl Server {
         });
         let mut budget = KEY_LIST_BYTES_MAX;
         state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
-            let Some(session) = serving_session(&mut self.sessions, *connection) else { return };
+            let Some(session) = serving_session(&mut self.sessions, *connection) else {
+                return false;
+            };
+            let awaits_read = session.awaits_tracked_read();
             let (user, database) = (&session.client.user, session.client.database);
             // A broadcast may name keys that the client has never read, and may not read.
             let readable = keys.filter(|_| options.mode == Mode::Broadcast).map(|keys| {
@@ -186,6 +190,7 @@ impl Server {
                     state.base.routing.router.redirect(to.core, redirect);
                 }
             }
+            awaits_read
         });
     }
 

@@ -153,6 +153,7 @@ impl Server {
             self.send_messages(state, &mut notified);
             if state.feed.trackers.is_over_limit(state.settings.max_tracked_reads) {
                 self.send_invalidations(state, None, &mut notified);
+                state.feed.trackers.clear();
             }
             self.flush_notified(state, notified);
         }

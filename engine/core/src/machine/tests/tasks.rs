@@ -175,6 +175,26 @@ fn script_sees_one_time_for_expiry() {
     assert_eq!(pair.replies[102], ":1");
 }
 
+/// The same script stops the time for expiry. Each read begins after its key has expired.
+#[test]
+fn stopped_time_revives_no_key() {
+    let (mut pair, mut now) = (Pair::new(None), NOW.wall);
+    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it / 4)));
+    (1..=400).for_each(|it| pair.send(&format!("SET other{it} v PX {it}")));
+    pair.run_until_idle();
+    let source = "local\ts=''for\ti=1,100\tdo\ts=s..redis.call('exists',i)end;return\ts";
+    pair.exec(&[&format!("EVAL {source} 0")]);
+    for id in 1..=400 {
+        now = now + Duration::from_millis(1);
+        pair.cores.iter_mut().for_each(|core| core.shards.set_now(now));
+        pair.send(&format!("EXISTS other{id}"));
+        pair.run_iteration(id % 2);
+    }
+    pair.run_until_idle();
+    assert_eq!(probe_count("a transaction starts over"), 1);
+    assert_eq!(pair.replies[501..], [":0"; 400]);
+}
+
 /// The key is removed without a lock, as by eviction, at each point of the script.
 #[test]
 fn dropped_value_is_read_repeatably() {

@@ -44,6 +44,8 @@ pub struct Tracking {
     pub is_redirect_broken: bool,
     /// Set by `CLIENT CACHING` for the next request or transaction.
     pub has_caching_override: bool,
+    /// True if it has made a tracked read since all of its replies were last known to have been sent.
+    pub is_reading: bool,
     /// Accounts for the memory of the prefixes.
     pub charge: ClientCharge,
 }

@@ -149,7 +149,7 @@ pub(crate) struct Execution {
     /// The latest times at which a key was copied, and at which one may have changed.
     copied_at: WallTime,
     changed_at: WallTime,
-    /// True if it has started over because of expiry or eviction. Its cores then make no other writes,
+    /// True if it has started over because of expiry or eviction. Its cores then serve no other keys,
     /// and their time for expiry stands still. It can happen again only until a lowered memory limit is met.
     pub(crate) stops_time: bool,
 }
