@@ -119,6 +119,12 @@ impl Report {
     /// The condition of a node whose disk has not completed a test write yet.
     pub const DISK_SLOW: &str = "its disk has not completed a write";
 
+    /// Returns the problem of a node that cannot work with the member `name`, although that seems alive.
+    #[must_use]
+    pub fn cut_off_from(name: &str) -> String {
+        format!("it cannot exchange writes with {name}; check their link and their clocks")
+    }
+
     /// Returns the problems that an operator should see on every member.
     pub fn lasting_problems(&self) -> impl Iterator<Item = &String> {
         let transient = [Self::UNRELIABLE, Self::DRAINING, Self::DISK_SLOW];
@@ -167,8 +173,9 @@ pub enum CallReply {
     Barrier(Box<BarrierReport>),
     /// The reply to [`Call::Clients`].
     Clients(SelectedClients),
-    /// The reply to [`Call::Evictions`], with the ID of the node's process.
-    Evictions { run_id: String, count: u64 },
+    /// The reply to [`Call::Evictions`], with the ID of the node's process. `is_active` is true if the count is
+    /// about to grow.
+    Evictions { run_id: String, count: u64, is_active: bool },
 }
 
 /// How a node's databases are used.

@@ -309,7 +309,7 @@ fn samples() -> String {
     let mut frame = Vec::new();
     FrameWriter::default().write(Kind::Call, 5, b"body", &mut frame);
     let preamble = Preamble { version: 11, version_min: 10, ..Preamble::new(4, true) };
-    let evictions = CallReply::Evictions { run_id: "run".to_owned(), count: 3 };
+    let evictions = CallReply::Evictions { run_id: "run".to_owned(), count: 3, is_active: true };
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),
         ("frame", vec![frame]),

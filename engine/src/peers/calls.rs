@@ -19,10 +19,11 @@ use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, Token};
 use gridkv_core::error::Error;
+use gridkv_core::exec::job::Access;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::scan::replicated::{CallBudget, pending_keys};
-use gridkv_core::shard::{Shard, Store};
+use gridkv_core::shard::{Shard, Store, View};
 use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::backup;
@@ -421,9 +422,12 @@ async fn scan_keys(
     Ok(step.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next, pending)))
 }
 
-async fn evictions(handle: &Handle) -> Result<CallReply, Error> {
-    let count = handle.stats().await?.evicted_count;
-    Ok(CallReply::Evictions { run_id: handle.node().run_id.clone(), count })
+/// Serves [`Call::Evictions`].
+pub(crate) async fn evictions(handle: &Handle) -> Result<CallReply, Error> {
+    let read = |shard: &mut View| (shard.stats().evicted_count, shard.store().shard.is_evicting());
+    let shards = handle.on_all_shards(Access::Local, read).await?;
+    let (count, is_active) = (shards.iter().map(|it| it.0).sum(), shards.iter().any(|it| it.1));
+    Ok(CallReply::Evictions { run_id: handle.node().run_id.clone(), count, is_active })
 }
 
 /// The reply to [`Call::Count`] from a node that has other records, but no keys in database 0.

@@ -154,14 +154,23 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
         ClusterProblems { members: unreachable_members(&status), ..Default::default() };
     let Some(mut leaders) = status.leaders.clone() else { return Ok(problems) };
     let reports: BTreeMap<_, _> = handle.node().reports().unexpired().into_iter().collect();
+    // A member that has its own line, or is this node, explains why others cannot work with it.
+    let explained: Vec<_> = (status.members.iter())
+        .filter(|it| {
+            let is_unreliable = reports.get(&it.id).is_some_and(|it| it.has(Report::UNRELIABLE));
+            it.is_self || it.state != MemberState::Alive || is_unreliable
+        })
+        .map(|it| Report::cut_off_from(&it.id))
+        .collect();
     problems.has_sound_peers = problems.members.is_empty()
         && !reports.is_empty()
-        && reports.values().all(|it| it.problems.is_empty());
+        && reports.values().all(|it| it.problems.iter().all(|it| explained.contains(it)));
     problems.members.extend(broken_links(handle, &status).await?);
     let mut absent = Vec::new();
     for member in status.members.iter().filter(|it| it.is_in_topology()) {
         let report = reports.get(&member.id);
         let lasting = report.into_iter().flat_map(Report::lasting_problems);
+        let lasting = lasting.filter(|problem| !explained.contains(problem));
         problems.members.extend(lasting.map(|problem| format!("{}: {problem}", member.id)));
         if report.is_some_and(is_broken)
             || matches!(member.state, MemberState::Dead | MemberState::Left)

@@ -39,6 +39,9 @@ def messages_pass_a_broken_link(cluster):
             late.messages_until(lambda payload: payload == "first")
             for node, other in (a, b), (b, a):
                 until(lambda: LINK_DOWN.format(other) in verdict(node), "the status to name the link")
+            until(lambda: "cannot exchange writes" in verdict(c), "the third member to report the link")
+            status, output = c.cli("drain", "--wait", "0s")
+            expect(status != 0 and "without a quorum" in output, f"the third member may stop: {output}")
             a.client.must("SET", "key", "value")
             expect(b.client.must("KEYS", "*") == ["key"], "a scan misses a key")
             expect(a.answers() and b.answers(), "a member with a majority is not ready")

@@ -125,6 +125,22 @@ fn collections_are_evicted_whole() {
     }
 }
 
+/// The members exceed their limits only with the last writes, and evict after they have replied.
+#[test]
+#[ignore = "slow"]
+fn import_counts_the_last_evictions() {
+    let mut cluster = start("--storage cache --cores 1");
+    let (_root, file) = gridkv_tests::data::temp_path("log.aof");
+    let value = "v".repeat(8_000);
+    let set = |key: usize| gridkv_tests::client::encode(&["SET", &key.to_string(), &value]);
+    std::fs::write(&file, (0..140).map(set).collect::<Vec<_>>().concat()).unwrap();
+    let address = cluster.members[0].connect().stream().peer_addr().unwrap().to_string();
+    let file = gridkv_tests::data::utf8(&file);
+    let output = gridkv_tests::server::run_cli(&["import", file, "--node", &address]);
+    output.assert_code(1);
+    assert!(output.stdout.contains("evicted by the node"), "{output:?}");
+}
+
 /// The tool is connected to a member that evicts nothing itself.
 #[test]
 #[ignore = "slow"]

@@ -133,6 +133,21 @@ fn second_member_cannot_drain() {
     assert_eq!(cluster.members[1].program().http_get("/readyz").0, 200);
 }
 
+/// Full members are unreliable for writes, but reads and deletions still need two of them.
+#[test]
+#[ignore = "slow"]
+fn second_full_member_cannot_drain() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    cluster.members[0].connect_at("all").cmd_ok("SET key value");
+    for mut client in cluster.connect_all() {
+        client.cmd_ok("CONFIG SET maxmemory 1");
+    }
+    cluster.members[0].connect_at("all").assert_error("SET other value", "OOM");
+    let drain = ["drain", "--wait", "0s"];
+    cluster.admin(0, &drain).assert_success();
+    cluster.admin(1, &drain).assert_failure("without a quorum");
+}
+
 #[test]
 #[ignore = "slow"]
 fn database_scan_needs_only_its_slot() {

@@ -345,3 +345,21 @@ fn collections_survive_export_and_import() {
     assert_eq!(import(&node, &path).stdout, "4 keys were written\n");
     assert!(read(&mut client) == before);
 }
+
+/// Without `INFO`, a tool cannot see evictions, restarts, corrupt keys, or the other primaries of a source.
+#[test]
+fn tools_give_no_verdict_without_info() {
+    let (node, (_root, file)) = (Node::on_one_core(), temp_path("log.aof"));
+    std::fs::write(&file, encode_aof("SET key value")).unwrap();
+    let (url, file) = (format!("redis://tool:secret@{}", node.address), utf8(&file));
+    let dump = format!("{file}.rdb");
+    let commands: [&[&str]; 3] = [
+        &["import", file, "--node", &url],
+        &["export", &dump, "--node", &url],
+        &["verify", &url, &url],
+    ];
+    node.connect().cmd_ok("ACL SETUSER tool on >secret ~* +@all -info");
+    commands.iter().for_each(|it| run_cli(it).assert_failure("refused INFO"));
+    node.connect().cmd_ok("ACL SETUSER tool -@dangerous +info +restore");
+    commands.iter().for_each(|it| run_cli(it).assert_code(0));
+}

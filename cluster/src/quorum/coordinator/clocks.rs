@@ -92,6 +92,11 @@ impl Coordinator {
         self.clock_error(now).or_else(|| (!is_recent).then_some(OpError::ClocksUnheard))
     }
 
+    /// Returns the peers whose writes this node rejects, because their clocks are too far ahead of its own.
+    pub fn peers_ahead(&self, now: Now) -> impl Iterator<Item = NodeId> {
+        self.skew.peers_ahead(now, self.config.drift_max)
+    }
+
     /// Returns an error if this node's clock differs from most others by more than the allowed drift.
     pub fn skew_error(&self, now: Now) -> Option<OpError> {
         let drift_max = self.config.drift_max;

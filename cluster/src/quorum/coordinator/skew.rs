@@ -247,6 +247,17 @@ impl ClockSkew {
         is_true_for_most(recent.map(|peer| peer.has_reached(bound)))
     }
 
+    /// Returns the peers whose clocks are known to be more than `drift_max` ahead of this node's.
+    pub(super) fn peers_ahead(
+        &self,
+        now: Now,
+        drift_max: Duration,
+    ) -> impl Iterator<Item = NodeId> {
+        let bound = offset(now.wall + drift_max, now.at) + 1;
+        let is_ahead = move |peer: &PeerClock| peer.is_recent(now.at) && peer.has_reached(bound);
+        self.peers.iter().filter(move |(_, peer)| is_ahead(peer)).map(|(node, _)| *node)
+    }
+
     /// Returns how far each peer's clock was ahead of this node's at the last reading, in
     /// milliseconds.
     pub(super) fn offsets(&self) -> impl Iterator<Item = (NodeId, i64)> {

@@ -131,6 +131,11 @@ impl Replication {
         &self.failing
     }
 
+    /// Returns the peers with which this core cannot exchange writes, because of a link or of their clocks.
+    pub fn unusable_peers(&self, now: Now) -> Vec<NodeId> {
+        self.failing.iter().copied().chain(self.coordinator.peers_ahead(now)).collect()
+    }
+
     /// Returns false if gossip suspects a node, or this core's link to it has failed.
     pub fn is_responsive(&self, node: NodeId) -> bool {
         !self.failing.contains(&node)

@@ -1,7 +1,7 @@
 //! Status reports from members. Only a member itself knows its disk usage and load, so each node
 //! polls the others periodically in order to report on the entire cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -124,14 +124,22 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
         leaders.unavailable_count(quorums, |node| node != local && is_up(node))
             - leaders.unavailable_count(quorums, is_up)
     };
-    let is_reliable = |node| {
-        let is_stopping = |it: &Report| node != local && it.has(Report::DRAINING);
-        reports.get(&node).is_some_and(|it| !it.has(Report::UNRELIABLE) && !is_stopping(it))
-    };
+    let staying = |node| reports.get(&node).filter(|it| node == local || !it.has(Report::DRAINING));
+    let is_reliable = |node| staying(node).is_some_and(|it| !it.has(Report::UNRELIABLE));
     // Full members still serve reads and deletions.
-    let is_working = |node| reports.get(&node).is_some_and(|it| !is_broken(it));
-    let count = lost_count(&is_reliable).max(lost_count(&is_working));
-    let impaired = members().filter(|it| !it.is_self && !is_reliable(NodeId(it.node)));
+    let is_working = |node| staying(node).is_some_and(|it| !is_broken(it));
+    let mut count = lost_count(&is_reliable).max(lost_count(&is_working));
+    // Of two members that cannot work together, only one counts towards a quorum.
+    let mut cut_off = BTreeSet::new();
+    for (node, report) in reports.iter().filter(|(node, _)| **node != local && is_working(**node)) {
+        let mut peers = members().filter(|it| !it.is_self && is_working(NodeId(it.node)));
+        if peers.any(|peer| report.has(&Report::cut_off_from(&peer.id))) {
+            cut_off.insert(*node);
+            count = count.max(lost_count(&|it| it != *node && is_working(it)));
+        }
+    }
+    let is_sound = |node| is_reliable(node) && !cut_off.contains(&node);
+    let impaired = members().filter(|it| !it.is_self && !is_sound(NodeId(it.node)));
     let reasons = impaired.map(|it| match reports.get(&NodeId(it.node)) {
         Some(report) => format!("{}: {}", it.id, report.problems[0]),
         None => format!("{} is unreachable", it.id),
@@ -178,6 +186,18 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
     ]
 }
 
+/// Returns the names of the live members with which a core cannot exchange writes.
+async fn unusable_peers(handle: &Handle) -> Result<Vec<String>, Error> {
+    let Ok(state) = handle.caller().cluster_state().await else { return Ok(Vec::new()) };
+    let of_core = |host: &mut PeerHost| {
+        let now = host.state().time();
+        host.replication().map(|it| it.unusable_peers(now)).unwrap_or_default()
+    };
+    let unusable = handle.caller().on_all_cores(of_core).await?.concat();
+    let live = state.topology.members.iter().filter(|it| state.alive.contains(&it.node()));
+    Ok(live.filter(|it| unusable.contains(&it.node())).map(|it| it.name.clone()).collect())
+}
+
 pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
     let (node, mut problems) = (handle.node(), Vec::new());
     if let Some(cluster) = node.cluster_node().filter(|_| node.config.is_on_disk())
@@ -197,6 +217,7 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
         problems.extend(problem.filter(|it| !problems.contains(it)));
     }
     problems.extend(node.draining.load(Ordering::Acquire).then(|| Report::DRAINING.to_owned()));
+    problems.extend(unusable_peers(handle).await?.iter().map(|name| Report::cut_off_from(name)));
     problems.extend(Snapshots::of(handle.node()).problems());
     let totals = Totals::collect(handle).await?;
     let free_bytes = Snapshots::of(handle.node()).free_bytes();

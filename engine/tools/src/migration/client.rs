@@ -37,6 +37,10 @@ pub(super) struct Evictions {
     pub(super) counts: BTreeMap<String, u64>,
     /// True if a member has not answered.
     pub(super) is_partial: bool,
+    /// True if a member is still evicting.
+    pub(super) is_unfinished: bool,
+    /// True unless the policy is `noeviction`.
+    pub(super) is_enabled: bool,
 }
 
 /// Connections to one of several equivalent servers, one for each database. A failed `SELECT` can
@@ -106,11 +110,6 @@ impl Client {
         Ok(client)
     }
 
-    /// Returns true if a restart of the server could lose writes without a trace.
-    pub(super) const fn may_hide_loss(&self) -> bool {
-        !self.is_durable && self.data_stamp.is_empty()
-    }
-
     fn stamp_in<'a>(&self, info: &'a str) -> &'a str {
         let names: &[_] = if self.is_durable {
             &["gridkv_data_id"]
@@ -129,23 +128,37 @@ impl Client {
 
     /// Asks the server, and through it the other members of its cluster, how many keys they have evicted.
     pub(super) fn evictions(&mut self) -> Result<Evictions> {
-        let reply = self.call(0, &[b"INFO", b"server", b"stats", b"members"])?;
-        let info = reply.as_ref().map(text_of).unwrap_or_default();
+        let info =
+            text_of(&self.require(0, &[b"INFO", b"server", b"memory", b"stats", b"members"])?);
+        let is_positive = |name| info_field(&info, name).is_some_and(|it| it != "0");
         let own = info_field(&info, "run_id").zip(info_field(&info, "evicted_keys"));
         let others =
             info.lines().filter_map(|it| it.strip_prefix("evicted_keys_")?.split_once(':'));
         let parse = |(run, count): (&str, &str)| Some((run.to_owned(), count.parse().ok()?));
         Ok(Evictions {
             counts: own.into_iter().chain(others).filter_map(parse).collect(),
-            is_partial: info_field(&info, "silent_members").is_some_and(|it| it != "0"),
+            is_partial: is_positive("silent_members"),
+            is_unfinished: is_positive("evicting_members"),
+            is_enabled: info_field(&info, "maxmemory_policy") != Some("noeviction"),
         })
+    }
+
+    /// Waits briefly for the members of a cluster, which evict only after they have acknowledged a write.
+    pub(super) fn await_evictions(&mut self) -> Result {
+        let started_at = Instant::now();
+        while self.evictions()?.is_unfinished && started_at.elapsed() < self.settle_time {
+            sleep(RETRY_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Returns a text that changes if the server may have lost writes, in a restart or by eviction. An import
     /// can be resumed only while it is the same.
     pub(super) fn loss_stamp(&mut self) -> Result<String> {
-        let evicted_count = self.evictions()?.counts.into_values().fold(0, u64::saturating_add);
-        Ok(format!("{} {evicted_count}", self.data_stamp))
+        let Evictions { mut counts, is_enabled, .. } = self.evictions()?;
+        // A restart resets a count, so each one is valid only with its process.
+        counts.retain(|_, count| is_enabled || *count > 0);
+        Ok(format!("{} {counts:?}", self.data_stamp))
     }
 
     /// Fails if the server, or any member of its cluster, may have lost writes in a restart.
@@ -179,19 +192,14 @@ impl Client {
         Ok(pair.get(1).map(text_of))
     }
 
-    /// Returns a section of `INFO`, which is empty without permission for that.
+    /// Returns a section of `INFO`. Fails without permission for that, because the tools' verdicts depend on it.
     pub(super) fn info(&mut self, section: &str) -> Result<String> {
-        Ok(self.call(0, &[b"INFO", section.as_bytes()])?.as_ref().map(text_of).unwrap_or_default())
+        Ok(text_of(&self.require(0, &[b"INFO", section.as_bytes()])?))
     }
 
-    /// Returns true unless the server is known to be Redis or Valkey.
+    /// Returns true if the server is a GridKV node.
     pub(super) fn is_gridkv(&mut self) -> Result<bool> {
-        let info = self.info("server")?;
-        if info.is_empty() {
-            let reply = self.call(0, &[b"GRIDKV", b"SCOPE"])?;
-            return Ok(!reply.is_err_and(|it| it.starts_with("ERR unknown command")));
-        }
-        Ok(info_field(&info, "gridkv_version").is_some())
+        Ok(info_field(&self.info("server")?, "gridkv_version").is_some())
     }
 
     /// Waits until the writes of a previous process with the same name can no longer take effect.

@@ -257,8 +257,7 @@ fn write_all(
         recovered.untouched(entry).map_or(Ok(()), |key| write(key, later))
     })?;
     recovered.into_keys().try_for_each(|key| write(key, &mut std::iter::empty()))?;
-    loader.flush()?;
-    Ok(loader.check_evictions()?)
+    Ok(loader.confirm()?)
 }
 
 /// Reports skipped data other than keys.

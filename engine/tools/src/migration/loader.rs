@@ -89,7 +89,7 @@ impl Report {
     }
 }
 
-/// Writes keys in batches. Call [`Loader::flush`] at the end.
+/// Writes keys in batches. Call [`Loader::confirm`] at the end.
 pub struct Loader {
     /// The connection to the target.
     pub client: Client,
@@ -136,29 +136,32 @@ impl Loader {
     }
 
     /// Counts the keys that any member of the target has evicted since the previous call as skipped.
-    /// Returns false if a process that may have evicted keys has not answered.
+    /// Returns false if there may be more, because a process has not answered or is still evicting.
     pub(super) fn count_evictions(&mut self) -> Result<bool> {
-        let Evictions { counts, is_partial } = self.client.evictions()?;
-        let is_complete = !is_partial && self.evictions.keys().all(|run| counts.contains_key(run));
+        let Evictions { counts, is_partial, is_unfinished, is_enabled } =
+            self.client.evictions()?;
+        let has_answered = !is_partial && self.evictions.keys().all(|run| counts.contains_key(run));
         for (run, count) in counts {
             let before = self.evictions.insert(run, count).unwrap_or(0);
             if count > before {
                 *self.report.skipped.entry(EVICTED.to_owned()).or_default() += count - before;
             }
         }
-        Ok(is_complete)
+        Ok(!is_enabled || (has_answered && !is_unfinished))
     }
 
-    /// Counts the keys that the target has evicted as skipped. Fails if their number cannot be known.
-    pub fn check_evictions(&mut self) -> Result {
-        if self.count_evictions()?
-            || self.client.setting("maxmemory-policy")?.is_none_or(|it| it == "noeviction")
-        {
+    /// Writes the remaining keys, and counts those that the target has evicted as skipped. Fails if it may have
+    /// lost others, in a restart or by an eviction that it cannot report.
+    pub fn confirm(&mut self) -> Result {
+        self.flush()?;
+        self.client.await_evictions()?;
+        self.client.check_run()?;
+        if self.count_evictions()? {
             return Ok(());
         }
         Err(format!(
-            "cannot be sure that no key was {EVICTED}: a process of the target has restarted or \
-             does not answer; turn eviction off during the import"
+            "cannot be sure that no key was {EVICTED}: a process of the target has restarted, \
+             is still evicting or does not answer; turn eviction off during the import"
         )
         .into())
     }

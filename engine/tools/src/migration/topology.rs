@@ -33,8 +33,7 @@ pub(super) fn contains(slots: &Slots, slot: u16) -> bool {
 /// only that server.
 pub(super) fn discover(address: &Address) -> Result<Vec<Primary>, Failure> {
     let mut connection = Connection::open(address)?;
-    let info = text_of(&connection.call(&[b"INFO", b"cluster"])?);
-    if info_field(&info, "cluster_enabled") == Some("1") {
+    if info_field(&connection.info("cluster")?, "cluster_enabled") == Some("1") {
         return primaries(&mut connection);
     }
     Ok(vec![Primary { endpoint: address.endpoint.clone(), slots: Slots::new() }])

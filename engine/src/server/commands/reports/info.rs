@@ -17,6 +17,7 @@ use crate::api::census::{self, ShardCounts};
 use crate::api::metrics::{Totals, space_amplification};
 use crate::backup::snapshot::Snapshots;
 use crate::clock::wall_time;
+use crate::peers::calls::evictions;
 use crate::peers::status::members_run_id;
 use crate::peers::status::reports::may_omit_keys;
 use crate::server::commands::node::redis_settings;
@@ -81,19 +82,23 @@ pub(crate) async fn info(call: TaskCall) -> Result {
     Ok(())
 }
 
-/// Writes the evictions of each other member, and the number of members that have not reported theirs.
+/// Writes the evictions of each member, and the numbers of members that are evicting and that have not answered.
 async fn info_members(report: &mut String, call: &TaskCall) {
     let state = match call.handle.is_replicated() {
         true => call.handle.caller().cluster_state().await.ok(),
         false => None,
     };
-    let mut silent_count = state.map_or(0, |it| it.topology.members.len().saturating_sub(1));
-    for reply in call.call_others(&Call::Evictions, VERSION_EVICTIONS).await {
-        if let CallReply::Evictions { run_id, count } = reply {
+    let (mut silent_count, mut evicting_count) =
+        (state.map_or(1, |it| it.topology.members.len()), 0);
+    let others = call.call_others(&Call::Evictions, VERSION_EVICTIONS).await;
+    for reply in others.into_iter().chain(evictions(&call.handle).await) {
+        if let CallReply::Evictions { run_id, count, is_active } = reply {
+            evicting_count += usize::from(is_active);
             field(report, &format!("evicted_keys_{}", run_id.escape_default()), count);
             silent_count = silent_count.saturating_sub(1);
         }
     }
+    field(report, "evicting_members", evicting_count);
     field(report, "silent_members", silent_count);
 }
 

@@ -214,7 +214,7 @@ impl Follower<'_> {
             let names: Vec<_> = keys.iter().map(|it| &it.name[..]).collect();
             missing.extend(self.loader.exists(keys[0].database, &names)?.iter().map(|it| !it));
         }
-        self.loader.check_evictions()?;
+        self.loader.confirm()?;
         self.check_target()?;
         let (horizon, mut missing) = (self.horizon(), missing.into_iter());
         keys.retain(|key| {

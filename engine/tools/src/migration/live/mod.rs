@@ -373,8 +373,7 @@ fn interrupted() -> Stop {
 }
 
 fn discover(options: &Options) -> Result<Vec<Primary>> {
-    let info = Client::connect(std::slice::from_ref(&options.source))?.info("server")?;
-    if crate::cli::connection::info_field(&info, "gridkv_version").is_some() {
+    if Client::connect(std::slice::from_ref(&options.source))?.is_gridkv()? {
         return Err("the source is a GridKV node; use `gridkv export`, and import the file"
             .to_owned()
             .into());
@@ -502,10 +501,6 @@ pub(super) fn follow(options: Options, path: &Path) -> Result<Report> {
 /// Connects to a target that must be empty, unless this import resumes.
 fn prepare_target(options: &Options, directory: &Directory, resumes: bool) -> Result<Client> {
     let mut target = Client::connect_writer(&options.nodes, &directory.connection_name())?;
-    if target.may_hide_loss() {
-        let remedy = "allow INFO and CONFIG GET there";
-        return Err(format!("cannot tell whether the target loses writes; {remedy}").into());
-    }
     if resumes {
         log("resuming an earlier import");
         target.await_predecessor()?;

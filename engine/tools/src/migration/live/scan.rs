@@ -34,12 +34,11 @@ pub(super) fn copy(options: &Options, loader: &mut Loader) -> Result {
             }
         }
     }
-    loader.flush()?;
     // A key that has moved between two primaries may have been missed.
     if topology::discover(&options.source)? != primaries {
         return Err(topology::RESHARDED.to_owned().into());
     }
-    loader.check_evictions()
+    loader.confirm()
 }
 
 fn copy_keys(source: &mut Server, database: u64, keys: &[Vec<u8>], loader: &mut Loader) -> Result {

@@ -315,7 +315,7 @@ fn copy(
         progress.show(|| format!("processed {count} keys"));
         Ok(())
     })?;
-    loader.check_evictions().map(|()| count)
+    loader.confirm().map(|()| count)
 }
 
 /// Reports a key that has appeared since [`check_absent`] as skipped, unless it has the snapshot's
