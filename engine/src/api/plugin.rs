@@ -61,11 +61,6 @@ pub(crate) trait Plugin: Send + Sync {
         None
     }
 
-    /// Returns the values that the node itself has written to its configuration file since the last call.
-    fn take_rewritten(&self, _node: &Node) -> Vec<(&'static str, String)> {
-        Vec::new()
-    }
-
     /// Reports that a reload of the configuration has changed the options `names`.
     fn on_reloaded(&self, _node: &Node, _names: &[&'static str]) {}
 
@@ -116,7 +111,7 @@ pub(super) struct ApiState {
     pub(super) single_flight: SingleFlight,
     pub(super) keyspaces: Keyspaces,
     pub(super) lines: Lines,
-    /// The configuration as it was last loaded.
+    /// The configuration as it was last loaded. It is locked while its file is read or rewritten, never by a core.
     pub(super) loaded_config: Mutex<Config>,
 }
 

@@ -97,6 +97,27 @@ impl Handle {
     }
 }
 
+impl Handle {
+    /// Calls `write`, which puts options into the configuration file and returns them. A reload then takes them for
+    /// unchanged. Waits for a reload, so it must not run on a core.
+    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only clients rewrite the file"))]
+    pub(crate) fn rewrite_config(
+        &self,
+        write: impl FnOnce() -> Result<OptionChanges, String>,
+    ) -> Result<(), String> {
+        let loaded = &ApiState::of(self.node()).loaded_config;
+        let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, value) in write()? {
+            if loaded.overridden.contains(name) {
+                tracing::warn!(name, "at the next start, a flag or variable overrides this option");
+            } else {
+                loaded.set(name, &value).expect("the value was already validated");
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The result of reloading a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -109,27 +130,38 @@ pub struct ReloadReport {
 
 impl Engine {
     /// Applies the options in `config` that have changed since the start or the last reload, and can be set at run
-    /// time. The others keep what `CONFIG SET` has given them. Also reloads the ACL file and the cluster secret file.
+    /// time. The others keep what `CONFIG SET` has given them. Also reloads the cluster secret file, and the ACL file if it
+    /// has changed.
     /// TLS certificates are reloaded automatically.
     ///
     /// # Errors
     ///
     /// Returns a one-line message that names an invalid option or file. Nothing has changed.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
+        self.reload_from(|| Ok(config.clone()))
+    }
+
+    /// Like [`Engine::reload`], for options that `load` reads from [`Config::file`]. No `CONFIG REWRITE` runs
+    /// meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Those of `load` and of [`Engine::reload`].
+    pub fn reload_from(
+        &self,
+        load: impl FnOnce() -> Result<Config, String>,
+    ) -> Result<ReloadReport, String> {
         let handle = self.handle();
+        let state = ApiState::of(handle.node());
+        let mut loaded = state.loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut config = load()?;
         let current = block_on(handle.current_settings()).map_err(|error| error.to_string())?;
         // Apply the same defaults as at startup: a cache evicts even if its configuration does not
         // set `eviction`.
-        let mut config = config.clone();
         config.set_retention(current.retention).map_err(|error| error.to_string())?;
         for (name, value) in handle.cluster().iter().flat_map(|it| it.shared_options(handle.node()))
         {
             config.set(name, &value).map_err(|error| error.to_string())?;
-        }
-        let state = ApiState::of(handle.node());
-        let mut loaded = state.loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, value) in state.plugin.take_rewritten(handle.node()) {
-            loaded.set(name, &value).expect("the value was already validated");
         }
         // The new file may be meant to replace the password, and is not read before a restart.
         let keeps_password = config.acl_file != current.acl_file && config.password.is_empty();

@@ -16,7 +16,7 @@ mod text;
 mod tls;
 mod uploads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -216,6 +216,8 @@ pub struct Config {
     pub admin_tls: bool,
     /// The configuration file, which `CONFIG REWRITE` updates.
     pub file: Option<PathBuf>,
+    /// The options that the file cannot change, because a flag or an environment variable sets them.
+    pub overridden: BTreeSet<&'static str>,
     /// Enables the `DEBUG` command.
     pub debug_commands: bool,
     /// Commands slower than this go to the slow log; `None` to disable.
@@ -300,6 +302,7 @@ impl Default for Config {
             admin_auth: None,
             admin_tls: false,
             file: None,
+            overridden: BTreeSet::new(),
             debug_commands: false,
             slowlog_threshold: None,
             snapshot_every: None,
@@ -475,7 +478,9 @@ impl Config {
                 && !name.starts_with("CLI_")
                 && !text::is_service_link(name, &text)
             {
-                self.set_from(&name.to_ascii_lowercase(), &text, &variable)?;
+                let name = name.to_ascii_lowercase();
+                self.set_from(&name, &text, &variable)?;
+                self.overridden.extend(find(&name).map(|option| option.name));
             }
         }
         Ok(())

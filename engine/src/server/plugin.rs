@@ -160,10 +160,6 @@ impl Plugin for ServerPlugin {
         node.is_replicated().then_some(&ClusterOps)
     }
 
-    fn take_rewritten(&self, node: &Node) -> Vec<(&'static str, String)> {
-        node.server().config_overrides.take_written()
-    }
-
     fn on_reloaded(&self, node: &Node, names: &[&'static str]) {
         node.server().config_overrides.forget(names);
     }
@@ -230,7 +226,7 @@ async fn reconfigure(
         );
     }
     if let Some(at) = position_of("acl_file") {
-        node.server().users.reload_with(password).map_err(|reason| (at, reason))?;
+        node.server().users.reload_changes(password).map_err(|reason| (at, reason))?;
     } else if let Some(password) = password {
         node.server().users.set_password(password);
     }

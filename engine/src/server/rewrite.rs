@@ -14,10 +14,6 @@ use crate::api::settings::OptionChanges;
 #[derive(Debug, Default)]
 pub(crate) struct ConfigOverrides {
     changed: Mutex<BTreeMap<&'static str, String>>,
-    /// Those of the last rewrite, until a reload takes them.
-    written: Mutex<OptionChanges>,
-    /// Held during a rewrite. The cores take the other locks, so those are never held while waiting for the disk.
-    rewriting: Mutex<()>,
 }
 
 impl ConfigOverrides {
@@ -35,9 +31,8 @@ impl ConfigOverrides {
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
-    /// The file is replaced atomically and durably, so this must not run on a core.
-    pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
-        let _turn = self.rewriting.lock().unwrap_or_else(PoisonError::into_inner);
+    /// The file is replaced atomically and durably, so this must not run on a core. Returns the options.
+    pub(crate) fn write(&self, file: &Path) -> Result<OptionChanges, String> {
         let overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
@@ -52,14 +47,7 @@ impl ConfigOverrides {
         // Keep the permissions of the old file, because it may contain a password.
         replace(file, ".new", Access::Inherited, document.to_string().as_bytes())
             .map_err(|error| error_text(&error.source))?;
-        *self.written.lock().unwrap_or_else(PoisonError::into_inner) =
-            overrides.into_iter().collect();
-        Ok(())
-    }
-
-    /// Returns what the last rewrite has put into the file, so that a reload notices the next change of it.
-    pub(crate) fn take_written(&self) -> OptionChanges {
-        std::mem::take(&mut self.written.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(overrides.into_iter().collect())
     }
 }
 
@@ -79,8 +67,7 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&file).unwrap(), original);
         overrides.record(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
         overrides.record(&[("slowlog_len", "7".to_owned())]);
-        overrides.write(&file).unwrap();
-        assert_eq!([overrides.take_written().len(), overrides.take_written().len()], [2, 0]);
+        assert_eq!(overrides.write(&file).unwrap().len(), 2);
         let rewritten = std::fs::read_to_string(&file).unwrap();
         assert!(rewritten.starts_with("# mine\n") && rewritten.contains("# enough"), "{rewritten}");
         let mut config = Config::default();

@@ -426,6 +426,17 @@ fn rewritten_settings_survive_a_restart() {
     assert_eq!(error, "ERR The server is running without a config file");
 }
 
+#[test]
+fn reload_after_a_rewrite_restores_no_flag() {
+    let file = config_file("slowlog_len = 7\n").into_temp_path();
+    let mut program = ServerProcess::start(&["--config", utf8(&file), "--max-memory", "16MiB"]);
+    program.connect().cmd_ok("CONFIG SET maxmemory 200mb slowlog-max-len 9");
+    program.connect().cmd_ok("CONFIG REWRITE");
+    program.signal(Signal::HUP);
+    let line = program.wait_for_line("configuration reloaded");
+    assert_eq!(line["fields"]["changed"], "[]", "{line}");
+}
+
 /// A named pipe stands for a file on a disk that hangs.
 #[test]
 fn config_rewrite_blocks_no_core() {

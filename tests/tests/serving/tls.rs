@@ -224,6 +224,23 @@ fn client_certificate_authenticates_its_user() {
 }
 
 #[test]
+fn certificate_never_becomes_the_open_default_user() {
+    let authority = Authority::new();
+    authority.issue("app");
+    let node = authority.node_with(1, "optional", &[("tls_user", "cn")]);
+    let refusal = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
+    node.connect().cmd_ok("ACL SETUSER app on +@connection");
+    check_reply(&mut authority.client(&node, Some("app")), &["AUTH", "default", "any"], refusal);
+    node.connect().cmd_ok("ACL SETUSER app off");
+    let mut revoked = authority.client(&node, Some("app"));
+    for _ in 0..2 {
+        check_reply(&mut revoked, &["GET", "k"], "-NOAUTH Authentication required.\r\n");
+        check_reply(&mut revoked, &["RESET"], "+RESET\r\n");
+    }
+    node.stop();
+}
+
+#[test]
 fn info_reports_certificate_expiry() {
     let authority = Authority::new();
     let node = authority.node(0, "off");

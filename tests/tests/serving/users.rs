@@ -179,7 +179,7 @@ fn reload_and_start_give_same_users() {
         let effective = if name == "with.acl" { "own" } else { password };
         let node = start(password);
         let first = acl_state(&node, effective);
-        assert_eq!(first.1, effective.is_empty() || name == "open.acl", "{case}");
+        assert_eq!(first.1, effective.is_empty(), "{case}");
         let mut client = node.connect();
         let _ = client.cmd(&format!("AUTH default {effective}"));
         assert_eq!(client.cmd("ACL LOAD"), ok(), "{case}");
@@ -190,7 +190,7 @@ fn reload_and_start_give_same_users() {
         // Changing the password at run time gives the same users as starting with that password.
         client.cmd_ok("CONFIG SET requirepass new");
         client.cmd_ok("ACL LOAD");
-        let effective = if name == "without.acl" { "new" } else { effective };
+        let effective = if name == "with.acl" { effective } else { "new" };
         let changed = acl_state(&node, effective);
         let other = start("new");
         assert_eq!(acl_state(&other, effective), changed, "{case}: CONFIG SET");
@@ -346,4 +346,28 @@ fn reload_never_opens_the_node() {
     assert_eq!(node.engine().reload(&options("", &file)).unwrap().changed, ["password"]);
     node.connect().cmd_ok("AUTH file");
     assert!(!is_open());
+}
+
+#[test]
+fn reload_of_an_unchanged_file_undoes_no_command() {
+    let (_root, file) = acl_file("user bob on >word +@all\n");
+    let mut options = Config::default();
+    let shape =
+        [("cores", "1"), ("storage", "memory"), ("listen", "127.0.0.1:0"), ("admin", "off")];
+    for (name, value) in shape.into_iter().chain([("acl_file", file.to_str().unwrap())]) {
+        options.set(name, value).unwrap();
+    }
+    let node = Node::open(Engine::builder().config(options.clone()));
+    let mut client = node.connect();
+    for line in [
+        "CONFIG SET requirepass old",
+        "ACL SAVE",
+        "CONFIG SET requirepass new",
+        "ACL SETUSER bob off",
+    ] {
+        client.cmd_ok(line);
+    }
+    node.engine().reload(&options).unwrap();
+    node.connect().cmd_ok("AUTH new");
+    node.connect().assert_error("AUTH bob word", "WRONGPASS");
 }

@@ -177,6 +177,7 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
                 return Err(format!("{flag} is empty; omit it to use the password, or no secret"));
             }
             config.set_from(option.name, text, &flag).map_err(|error| error.to_string())?;
+            config.overridden.insert(option.name);
         }
     }
     Ok(config)
@@ -246,7 +247,7 @@ fn run(
 
 /// Rereads the configuration and applies the changes.
 fn reload(engine: &Engine, load_config: impl Fn() -> Result<Config, String>) {
-    match load_config().and_then(|config| engine.reload(&config)) {
+    match engine.reload_from(load_config) {
         Ok(ReloadReport { changed, needs_restart, .. }) => {
             tracing::info!(?changed, ?needs_restart, "configuration reloaded");
         }

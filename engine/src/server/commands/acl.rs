@@ -208,15 +208,22 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL LOAD`
-pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let outcome = call.state.shared.users.reload();
-    reply_outcome(call, outcome)
+pub(super) async fn load(call: TaskCall) -> Result {
+    if call.handle.is_replicated() {
+        return change_in_cluster(&call, Users::plan_load).await.map(|()| call.reply_ok());
+    }
+    use_file(call, Users::reload).await
 }
 
 /// `ACL SAVE`
 pub(super) async fn save(call: TaskCall) -> Result {
+    use_file(call, Users::save).await
+}
+
+/// Runs `work` off the core, because it waits for the disk.
+async fn use_file(call: TaskCall, work: fn(&Users) -> Result<(), String>) -> Result {
     let node = Arc::clone(call.handle.node());
-    let result = helper_thread::run("gridkv-users", move || node.server().users.save()).await;
+    let result = helper_thread::run("gridkv-users", move || work(&node.server().users)).await;
     let result = result.map_err(|error| error.to_string()).flatten();
     result.map(|()| call.reply_ok()).map_err(|problem| Failure::text(format!("ERR {problem}")))
 }
@@ -298,8 +305,4 @@ pub(super) async fn delete_user_in_cluster(call: TaskCall) -> Result {
         Ok(names.into_iter().map(|name| (name, None)).collect())
     })
     .await
-}
-
-pub(super) async fn load_in_cluster(call: TaskCall) -> Result {
-    change_in_cluster(&call, Users::plan_load).await.map(|()| call.reply_ok())
 }

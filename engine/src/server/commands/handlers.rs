@@ -38,7 +38,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("acl|genpass", Session(acl::generate_password)),
     ("acl|getuser", Session(acl::get_user)),
     ("acl|list", Session(acl::list)),
-    ("acl|load", shared!(acl::load, acl::load_in_cluster)),
+    ("acl|load", task!(acl::load)),
     ("acl|log", Session(acl::log)),
     ("acl|save", task!(acl::save)),
     ("acl|setuser", shared!(acl::set_user, acl::set_user_in_cluster)),

@@ -1,7 +1,6 @@
 //! Commands on the node as a whole: `CONFIG`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
@@ -183,6 +182,10 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     let (mut names, mut changes) = (Vec::new(), OptionChanges::new());
     for pair in call.arguments[2..].as_chunks::<2>().0.iter() {
         let (name, value) = (text(&pair[0]).to_ascii_lowercase(), text(&pair[1]));
+        // Options are trimmed text, so such a password would become a different one, or none.
+        if name == "requirepass" && value.trim().as_bytes() != pair[1] {
+            return Err(rejected(&name, "it must be UTF-8, without spaces at its ends"));
+        }
         let Some(change) = to_gridkv_setting(&name, &value) else {
             let known = redis_settings(&call.handle.node().config, None);
             if known.iter().any(|(known, _)| *known == name) {
@@ -207,6 +210,8 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         ReconfigureError::Failed(error) => Failure::from(error),
         ReconfigureError::Rejected(index, reason) => rejected(&names[index], &reason),
     })?;
+    // A node in memory ignores `appendfsync`, but would not start with it.
+    changes.retain(|(name, _)| *name != "durability" || call.handle.node().config.is_on_disk());
     call.handle.node().server().config_overrides.record(&changes);
     if is_shared {
         settings::record(call.handle.node(), &changes);
@@ -231,8 +236,9 @@ pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     // A running cache can do without a limit, but the next start would refuse the file.
     let mut settings = call.handle.current_settings().await?;
     settings.set_retention(node.config.retention).map_err(|error| fail(error.to_string()))?;
-    let node = Arc::clone(node);
-    let write = move || node.server().config_overrides.write(&file);
+    let handle = call.handle.clone();
+    let write =
+        move || handle.rewrite_config(|| handle.node().server().config_overrides.write(&file));
     let result = helper_thread::run("gridkv-config", write).await;
     result.map_err(|error| error.to_string()).flatten().map_err(fail)?;
     call.reply_ok();

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Denial;
+use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::exec::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;
@@ -67,7 +67,8 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     let users = &call.state.shared.users;
     let certificate_user = call.client.certificate_user.as_ref().and_then(|name| users.get(name));
     let certificate_user = certificate_user.filter(|user| user.is_enabled);
-    call.client.is_authenticated = certificate_user.is_some() || users.allows_anonymous();
+    call.client.is_authenticated = certificate_user.is_some()
+        || (users.allows_anonymous() && call.client.certificate_user.is_none());
     call.client.user = certificate_user.or_else(|| users.get(DEFAULT_USER)).unwrap_or_default();
     call.client.reply_mode = ReplyMode::On;
     call.client.name.clear();
@@ -112,7 +113,12 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// Logs the client in as `user`. A failure is recorded in the ACL log.
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
-    let Some(authenticated) = state.shared.users.authenticate(user, password) else {
+    // A client whose certificate names a user needs a password to become any other.
+    let is_proven = |it: &Arc<User>| {
+        !it.is_nopass || client.certificate_user.as_ref().is_none_or(|name| *name == it.name)
+    };
+    let Some(authenticated) = state.shared.users.authenticate(user, password).filter(is_proven)
+    else {
         let named_user = state.shared.users.get(&text(user));
         let address = client.address.to_redis_format();
         let log = &state.shared.users.acl_log;

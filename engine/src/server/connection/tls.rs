@@ -122,6 +122,10 @@ fn authenticate_by_certificate(session: &mut Session, state: &ServerState) {
         session.client.certificate_user = Some(user.name.clone());
         session.client.user = user;
         session.client.is_authenticated = true;
+    } else if let Some(name) = names.into_iter().next() {
+        // Its user may have been revoked, so it must not get the access of an anonymous client.
+        session.client.certificate_user = Some(name);
+        session.client.is_authenticated = false;
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct ClientDetails {
     pub(crate) name: Vec<u8>,
     pub(crate) library_name: Vec<u8>,
     pub(crate) library_version: Vec<u8>,
-    /// The user named in the client's certificate.
+    /// The user named in the client's certificate, which need not exist.
     pub(crate) certificate_user: Option<String>,
     pub(crate) no_evict: bool,
     pub(crate) no_touch: bool,

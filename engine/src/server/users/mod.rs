@@ -33,14 +33,15 @@ pub(crate) struct Users {
     /// Incremented on every change.
     version: AtomicU64,
     /// The configured password. It applies to the default user unless the configured ACL file
-    /// defines that user.
+    /// defines that user without `nopass`.
     password: Mutex<Option<PasswordDigest>>,
     /// Locked after `password` and before `users`.
     layers: Mutex<Layers>,
     pub(crate) acl_log: AclLog,
     files: AclFiles,
-    /// Held while the files are written, so that the last save has the latest users.
-    saving: Mutex<()>,
+    /// The contents of the configured file when it was last read or written. It is locked meanwhile, before
+    /// `password` and never by a core, so that loads and saves take turns.
+    file_text: Mutex<Option<String>>,
     /// The users that only the restored file defined at startup.
     restored_names: BTreeSet<String>,
 }
@@ -66,13 +67,18 @@ impl AclFiles {
         main.ok_or_else(|| message.to_owned())
     }
 
-    /// Reads one of the files. A configured password replaces those of a restored default user.
+    /// Returns the contents of the configured file, if it is readable.
+    fn configured_text(&self) -> Option<String> {
+        std::fs::read_to_string(self.configured.as_ref()?).ok()
+    }
+
+    /// Reads one of the files. A configured password replaces `nopass`, and those of a restored default user.
     fn read_one(&self, file: &Path, password: Option<PasswordDigest>) -> Result<Table, String> {
         let mut users = read_acl_file(file)?;
         if let Some(default) = users.get_mut(DEFAULT_USER)
             && password.is_some()
         {
-            if self.configured.as_deref() == Some(file) {
+            if self.configured.as_deref() == Some(file) && !default.is_nopass {
                 tracing::warn!("the ACL file defines the default user: `password` is ignored");
             } else {
                 Arc::make_mut(default).set_password(password);
@@ -112,7 +118,7 @@ fn warn_unsupported_rules<'u>(users: impl Iterator<Item = &'u User>) {
 impl Users {
     /// Loads the users from the files, and sets up the default user with `password`.
     pub(crate) fn new(password: &str, files: AclFiles) -> Result<Self, String> {
-        let password = configured_digest(password);
+        let (password, file_text) = (configured_digest(password), files.configured_text());
         let (users, restored_names) = files.read(password)?;
         let users = with_default(users, password);
         Ok(Self {
@@ -122,7 +128,7 @@ impl Users {
             password: Mutex::new(password),
             acl_log: AclLog::default(),
             files,
-            saving: Mutex::default(),
+            file_text: Mutex::new(file_text),
             restored_names,
         })
     }
@@ -217,21 +223,36 @@ impl Users {
     }
 
     /// Reloads the ACL file atomically. The resulting users are the same as after a restart with
-    /// this file and the currently configured password.
+    /// this file and the currently configured password. It waits for the disk, so it must not run on a core.
     pub(crate) fn reload(&self) -> Result<(), String> {
-        self.reload_with(None)
+        self.load(&mut self.file_text.lock().unwrap_or_else(PoisonError::into_inner), None)
     }
 
-    /// Like [`Users::reload`], and changes the configured password in the same step.
-    pub(crate) fn reload_with(&self, new_password: Option<&str>) -> Result<(), String> {
-        // Hold the lock until the users are replaced, so that a concurrent password change is not
-        // lost.
-        let mut stored = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        let password = new_password.map_or(*stored, configured_digest);
+    /// Like [`Users::reload`], and changes the configured password in the same step. If neither that nor the file
+    /// has changed, the users keep what commands have given them.
+    pub(crate) fn reload_changes(&self, new_password: Option<&str>) -> Result<(), String> {
+        let mut text = self.file_text.lock().unwrap_or_else(PoisonError::into_inner);
+        if new_password.is_none() && text.is_some() && *text == self.files.configured_text() {
+            return Ok(());
+        }
+        self.load(&mut text, new_password)
+    }
+
+    fn load(&self, text: &mut Option<String>, new_password: Option<&str>) -> Result<(), String> {
+        let stored = || self.password.lock().unwrap_or_else(PoisonError::into_inner);
         self.files.main()?;
-        self.configure(with_default(self.files.read(password)?.0, password));
-        *stored = password;
-        Ok(())
+        loop {
+            let (previous, new_text) = (*stored(), self.files.configured_text());
+            let password = new_password.map_or(previous, configured_digest);
+            let users = with_default(self.files.read(password)?.0, password);
+            // The cores take this lock, so a password may have been set while the files were read.
+            let mut stored = stored();
+            if *stored == previous {
+                self.configure(users);
+                (*stored, *text) = (password, new_text);
+                return Ok(());
+            }
+        }
     }
 
     /// Fails if a reload would fail.
@@ -241,7 +262,7 @@ impl Users {
 
     /// Writes all users to the ACL file. It waits for the disk, so it must not run on a core.
     pub(crate) fn save(&self) -> Result<(), String> {
-        let _turn = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file_text = self.file_text.lock().unwrap_or_else(PoisonError::into_inner);
         let file = self.files.main()?;
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
@@ -249,6 +270,7 @@ impl Users {
         // Keep the permissions of the old file, because it contains password digests.
         replace(file, ".new", Access::Inherited, text.as_bytes())
             .map_err(|error| format!("cannot write {}: {}", file.display(), error.source))?;
+        *file_text = Some(text);
         // Otherwise a restored user that has been deleted would return at the next start.
         let is_other = |it: &&Path| it.canonicalize().ok() != file.canonicalize().ok();
         let Some(restored) = self.files.existing_restored().filter(is_other) else { return Ok(()) };

@@ -22,7 +22,7 @@ pub(super) const ROWS: &[Command] = &[
     help("acl|help", "server", "6.0.0"),
     command("acl|list", 2, ADMIN, "server", "6.0.0", Run::Session,
         "Returns all users with their rules."),
-    command("acl|load", 2, ADMIN, "server", "6.0.0", Run::Session,
+    command("acl|load", 2, ADMIN, "server", "6.0.0", Run::Task,
         "Reloads the users from the ACL file.").with_flag(Flag::ChangesUsers)
         .with_flag(Flag::Audited),
     command("acl|log", -2, ADMIN, "server", "6.0.0", Run::Session,
