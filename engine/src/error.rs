@@ -9,7 +9,7 @@ pub use gridkv_net::ring::SetupError;
 pub use gridkv_storage::ReadError;
 pub use gridkv_storage::directory::DirectoryError;
 
-/// The engine did not shut down cleanly. Acknowledged writes are as durable as promised; calls in
+/// The engine did not shut down cleanly. Acknowledged writes are as durable as after a crash; calls in
 /// flight received no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.describe())]
@@ -23,6 +23,11 @@ pub struct ShutdownError {
     /// The number of [enqueued writes](crate::Handle::enqueued) that did not finish, because they kept waiting for
     /// a lock, the disk or replicas. Each may or may not have been applied.
     pub abandoned_write_count: usize,
+    /// The number of detached writes that have failed at any time, and that no [`sync`](crate::Handle::sync) has
+    /// reported.
+    pub failed_write_count: usize,
+    /// True if the last writes could not be made durable, because a disk has failed or is full.
+    pub has_unsynced_writes: bool,
 }
 
 impl ShutdownError {
@@ -38,6 +43,12 @@ impl ShutdownError {
         }
         if self.abandoned_write_count > 0 {
             parts.push(format!("{} enqueued writes did not finish", self.abandoned_write_count));
+        }
+        if self.failed_write_count > 0 {
+            parts.push(format!("{} detached writes have failed", self.failed_write_count));
+        }
+        if self.has_unsynced_writes {
+            parts.push("the last writes did not reach the disk".to_owned());
         }
         parts.join("; ")
     }

@@ -16,6 +16,7 @@ use gridkv_storage::budget::MemoryBudget;
 use gridkv_storage::shared::SharedReader;
 
 use crate::config::Config;
+use crate::runtime::calls::pending::FailedWrites;
 use crate::runtime::calls::undelivered::Undelivered;
 use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
@@ -65,8 +66,11 @@ pub(crate) struct Node {
     pub(crate) interactive_job_count: AtomicUsize,
     /// The number of unfinished embedded transactions that have lost their locks while the application was running.
     pub(crate) overrun_transaction_count: AtomicUsize,
-    /// The number of enqueued writes that a core has given up on, for example because it has stopped.
-    pub(crate) abandoned_write_count: Arc<AtomicUsize>,
+    /// See [`Patience::wasted_nanos`](gridkv_core::commands::embedded::transaction::interactive::Patience).
+    pub(crate) wasted_patience_nanos: Arc<AtomicU64>,
+    pub(crate) failed_writes: Arc<FailedWrites>,
+    /// True if a core has closed a log that could not make all of its writes durable.
+    pub(crate) has_unsynced_writes: AtomicBool,
     pub(crate) long_scripts: Arc<LongScripts>,
     pub(crate) working_memory: Arc<WorkingMemory>,
     pub(crate) memory_budget: Arc<MemoryBudget>,

@@ -338,6 +338,27 @@ fn write_may_choose_its_own_durability() {
     }
 }
 
+#[test]
+fn shutdown_fails_if_its_last_sync_does() {
+    let (node, control) = open_slow(with(builder(SHAPES[1]), "durability", "none"));
+    control.hold_commits();
+    node.connect().cmd_ok("SET key value");
+    control.fail_log();
+    assert!(node.shutdown().unwrap_err().has_unsynced_writes);
+}
+
+#[test]
+fn stricter_durability_syncs_the_earlier_writes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let options = gridkv_tests::data::on_disk(SHAPES[1], temp_dir.path());
+    let node = Node::open(with(options, "durability", "none"));
+    let mut client = node.connect();
+    client.cmd_ok("SET key value");
+    client.cmd_ok("CONFIG SET appendfsync always");
+    assert_eq!(client.cmd_text("GET key"), "value");
+    node.stop();
+}
+
 /// The durability level can be changed at run time, within the limits of the stores.
 #[test]
 fn durability_changes_within_the_stores_limits() {

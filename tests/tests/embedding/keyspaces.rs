@@ -86,6 +86,22 @@ fn drop_restarts_a_transaction_on_its_keyspace() {
     assert_eq!(store.transaction(read), Ok([None, None]));
 }
 
+#[test]
+fn read_of_another_key_notices_a_drop() {
+    let node = gridkv_tests::node::Node::on_two_cores();
+    let (store, keyspace) = (node.blocking(), Keyspace::in_keyspace("space"));
+    fill(store.handle(), &keyspace, 2_000);
+    let read = async |tx: gridkv::Transaction| {
+        let entry = keyspace.get(&tx, "0").await?;
+        if entry.is_some() {
+            store.handle().drop_keyspace("space").await?;
+            store.handle().set("state", "dropped").await?;
+        }
+        Ok::<_, Error>([entry.is_some(), tx.exists("state").await?])
+    };
+    assert_eq!(store.transaction(read), Ok([false, true]));
+}
+
 /// The keyspace is dropped after the last call that could notice it.
 #[test]
 fn drop_before_the_commit_restarts_a_transaction() {

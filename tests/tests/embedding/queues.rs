@@ -315,6 +315,21 @@ fn full_queue_drains_after_its_workers_have_failed() {
     }
 }
 
+/// The delayed jobs are due before the failed ones, but cannot pass the new jobs before them.
+#[test]
+fn delayed_jobs_hide_no_failed_job_of_a_full_queue() {
+    let builder = Engine::builder().storage("memory").cores(1);
+    let engine = builder.max_memory(256 << 10, Eviction::Refuse).open().unwrap();
+    let queue = engine.handle().blocking().queue("jobs").with_timeout(Duration::ZERO);
+    let queue = queue.with_backoff(Duration::ZERO..=Duration::ZERO).with_delivery_limit(u64::MAX);
+    (0..3_000).for_each(|_| assert_matches!(queue.push([1; 16]), Ok(_)));
+    while queue.push_after(Duration::from_millis(1), [1; 16]).is_ok() {}
+    assert!(queue.counts().unwrap().total > 3_300);
+    wait_for("the delays end", || queue.counts().unwrap().scheduled == 0);
+    while queue.try_claim().unwrap().unwrap().deliveries() == 1 {}
+    engine.shutdown().unwrap();
+}
+
 /// The same on a full disk. A delayed job that is due follows all the others.
 #[test]
 #[ignore = "needs root"]

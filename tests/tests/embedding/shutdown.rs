@@ -33,10 +33,7 @@ fn shutdown_names_a_hung_core_and_ends() {
         assert_eq!(block_on(poll_once(call)), None);
     }
     let error = node.shutdown().unwrap_err();
-    assert_eq!(
-        error,
-        ShutdownError { panicked: Vec::new(), hung: vec![0], abandoned_write_count: 0 }
-    );
+    assert_matches!(&error, ShutdownError { hung, .. } if *hung == [0]);
     assert_eq!(error.to_string(), "did not stop in time: core 0");
     drop(release);
     // The abandoned core still stops once it is unblocked, and no caller waits forever.
@@ -44,6 +41,17 @@ fn shutdown_names_a_hung_core_and_ends() {
         let result = block_on(call);
         assert_matches!(result, Ok(None) | Err(Error::Closed | Error::Interrupted));
     }
+}
+
+#[test]
+fn shutdown_reports_what_no_sync_has_reported() {
+    let node = Node::on_one_core();
+    let store = node.blocking();
+    store.set("text", "no number").unwrap();
+    store.enqueued().increment("text", 1).unwrap().detach();
+    store.sync().unwrap_err();
+    (0..2).for_each(|_| store.enqueued().increment("text", 1).unwrap().detach());
+    assert_eq!(node.shutdown().unwrap_err().to_string(), "2 detached writes have failed");
 }
 
 /// A cross-core `RENAME` takes three steps. Shutdown starts after the first one.

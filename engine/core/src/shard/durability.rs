@@ -105,6 +105,11 @@ impl Shard {
         self.replica.store().log_stats().is_some_and(|log| log.unrepaired_count > 0)
     }
 
+    /// Returns true if the log has writes that are not durable yet.
+    pub fn has_unsynced_writes(&self) -> bool {
+        self.has_log && self.replica.store().appended() > self.replica.store().durable()
+    }
+
     /// Returns true if the store rejects writes after an error.
     pub fn has_failed(&self) -> bool {
         self.is_failed
@@ -139,8 +144,12 @@ impl Shard {
     /// Sets the default durability of writes.
     pub fn set_durability(&mut self, durability: Durability) {
         self.with_gate(|gate| gate.set_durability(durability, self.replica.store().appended()));
-        self.durability = durability;
-
+        // From now on, replies may wait for the earlier writes.
+        if std::mem::replace(&mut self.durability, durability) != durability
+            && self.has_unsynced_writes()
+        {
+            self.request_sync();
+        }
         self.replica.set_durability(durability);
     }
 

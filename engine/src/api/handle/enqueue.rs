@@ -162,7 +162,7 @@ impl Handle {
             return Err(self.caller.stopped_error(core));
         }
         Ok(self.pending.get_or_init(|| Outboxes {
-            writes: Arc::new(PendingWrites::new(Arc::clone(&self.node().abandoned_write_count))),
+            writes: Arc::new(PendingWrites::new(Arc::clone(&self.node().failed_writes))),
             groups: self.node().ports.iter().map(|_| Mutex::default()).collect(),
             level: self.level,
         }))

@@ -226,8 +226,13 @@ impl<S: Store> Queue<S> {
             return Attempt::from_output(result?);
         };
         let call = sibling(claim, QueueOperation::ClaimScheduled(self.timeout));
-        let attempt = Attempt::from_output(handle.on_core(call).await?)?;
-        if attempt.job.is_some() { Ok(attempt) } else { Err(error) }
+        loop {
+            match Attempt::from_output(handle.on_core(call.clone()).await?)? {
+                attempt @ Attempt { job: Some(_), .. } => return Ok(attempt),
+                Attempt { retry_after: Some(Duration::ZERO), .. } => {}
+                Attempt { .. } => return Err(error),
+            }
+        }
     }
 
     /// Returns the job, or else moves it to the dead letters.

@@ -22,7 +22,7 @@ use futures_lite::future::{or, pending};
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Version, WallTime};
 use gridkv_core::commands::embedded::strings::StringRead;
-use gridkv_core::commands::embedded::transaction::interactive::Connection;
+use gridkv_core::commands::embedded::transaction::interactive::{Connection, Patience};
 use gridkv_core::commands::embedded::transaction::{
     Action, Expected, Log, LoggedCall, Placement, Verdict, replay_job,
 };
@@ -184,8 +184,9 @@ impl Attempt {
 
     /// Returns the attempt that follows this one, which has met a conflict.
     ///
-    /// `own_time` is its duration without the waits for the store. Those include the patience of other jobs, so
-    /// deadlocked transactions would multiply each other's patience.
+    /// `own_time` is its duration without the waits for the store, and without the time for which jobs have held
+    /// locks in vain. Otherwise deadlocked transactions would multiply each other's patience, also through a lock
+    /// of the application.
     pub(super) fn next(&mut self, own_time: Duration) -> Result<Self, Error> {
         self.release_locks();
         let is_overrun = self.has_lost_locks && self.patience.is_some_and(|it| it >= LONG_PATIENCE);
@@ -234,14 +235,15 @@ impl Attempt {
     /// Runs a call. If the future is dropped, the attempt goes on without the call.
     pub(super) async fn run(&mut self, request: Request) -> Checked<Output> {
         match request {
+            Request::Ready(call) if self.uses_keyspaces() => {
+                Box::pin(self.run_beside_keyspaces(call)).await
+            }
             Request::Ready(call) => self.run_call(call).await,
             Request::InKeyspace(name, call) => Box::pin(self.run_in_keyspace(name, call)).await,
             Request::Invalid(error) => Err(error),
         }
     }
 
-    /// The catalog is not part of the transaction, so a drop of the keyspace is detected after each call,
-    /// and before the commit.
     async fn run_in_keyspace(&mut self, name: Arc<str>, call: Box<Call>) -> Checked<Output> {
         let prefix = match self.keyspaces.iter().find(|it| it.0 == name) {
             Some((_, prefix)) => prefix.clone(),
@@ -251,15 +253,34 @@ impl Attempt {
                 prefix
             }
         };
-        let call = call.with_prefix(&prefix);
+        self.run_beside_keyspaces(call.with_prefix(&prefix)).await
+    }
+
+    /// The catalog is not part of the transaction, so a drop of one of its keyspaces is detected after each call
+    /// with a result, and before the commit.
+    async fn run_beside_keyspaces(&mut self, call: Call) -> Checked<Output> {
         if call.operation().is_deferrable() {
             return self.run_call(call).await;
         }
         let unchecked = Unchecked { len: self.log.len(), attempt: self };
         let result = unchecked.attempt.run_call(call).await;
-        let current = unchecked.attempt.handle.keyspace_prefix(&name, Effect::Consume).await?;
+        let is_outdated = unchecked.attempt.has_dropped_keyspace().await?;
         std::mem::forget(unchecked);
-        if current == prefix { result } else { Ok(Err(Conflict)) }
+        if is_outdated { Ok(Err(Conflict)) } else { result }
+    }
+
+    async fn has_dropped_keyspace(&mut self) -> Result<bool, Error> {
+        for (name, prefix) in &self.keyspaces {
+            if self.handle.keyspace_prefix(name, Effect::Consume).await? != *prefix {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns true if a call may need more than [`Attempt::run_at_once`] to be valid.
+    pub(super) const fn uses_keyspaces(&self) -> bool {
+        !self.keyspaces.is_empty()
     }
 
     async fn run_call(&mut self, call: Call) -> Checked<Output> {
@@ -307,12 +328,8 @@ impl Attempt {
         if matches!(action, Action::Abort) && is_confirmed {
             return Ok(Ok(().into()));
         }
-        if matches!(action, Action::Commit) {
-            for (name, prefix) in &self.keyspaces {
-                if self.handle.keyspace_prefix(name, Effect::Consume).await? != *prefix {
-                    return Ok(Err(Conflict));
-                }
-            }
+        if matches!(action, Action::Commit) && self.has_dropped_keyspace().await? {
+            return Ok(Err(Conflict));
         }
         self.send(action).await
     }
@@ -477,6 +494,8 @@ impl Attempt {
                 }
                 None => {
                     let start = (self.log.clone(), action.clone());
+                    let wasted_nanos = Arc::clone(&self.handle.node().wasted_patience_nanos);
+                    let patience = Patience { limit: patience, wasted_nanos };
                     let (job, connection, answer) =
                         Connection::open(start, &self.previous, patience, self.placement());
                     let open = OpenJob::new(&self.handle, connection);

@@ -136,6 +136,7 @@ impl Future for Turn<'_> {
             if queue.waiting.is_empty()
                 && !calls.has_conflict()
                 && let Some(mut attempt) = calls.attempt.try_lock()
+                && !attempt.uses_keyspaces()
                 && let Request::Ready(call) = request
             {
                 match attempt.run_at_once(call)? {

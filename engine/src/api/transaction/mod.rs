@@ -6,6 +6,7 @@ mod calls;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -155,7 +156,8 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
     handle.await_enqueued().await?;
     let mut calls = Calls::new(Attempt::new(handle.clone()));
     loop {
-        let (guard, started_at) = (EndOnDrop(calls), Instant::now());
+        let wasted_nanos = || handle.node().wasted_patience_nanos.load(Ordering::SeqCst);
+        let (guard, started_at, wasted_before) = (EndOnDrop(calls), Instant::now(), wasted_nanos());
         let (current, mut waited) = (&guard.0, Duration::ZERO);
         let result = {
             let mut future = pin!(work(Transaction { prefix, calls: Arc::clone(current) }));
@@ -170,7 +172,8 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
             };
             poll_fn(poll).await
         };
-        let own_time = started_at.elapsed().saturating_sub(waited);
+        let wasted = Duration::from_nanos(wasted_nanos().wrapping_sub(wasted_before));
+        let own_time = started_at.elapsed().saturating_sub(waited + wasted);
         current.end();
         let mut attempt = current.attempt.lock().await;
         if let Some(result) = result.filter(|_| !current.has_conflict()) {

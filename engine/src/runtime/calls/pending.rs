@@ -35,17 +35,25 @@ pub(crate) struct PendingWrites {
     weight: AtomicUsize,
     drained: Event,
     barrier: Barrier,
-    /// The first error that no ticket has delivered.
-    unread_error: Mutex<Option<Error>>,
-    /// See [`Node::abandoned_write_count`](crate::runtime::node::Node::abandoned_write_count).
-    abandoned_count: Arc<AtomicUsize>,
+    /// The first error that no ticket has delivered, and the number of such errors.
+    unread_error: Mutex<Option<(Error, usize)>>,
+    failed: Arc<FailedWrites>,
+}
+
+/// Counts the enqueued writes of a node that its shutdown must report.
+#[derive(Debug, Default)]
+pub(crate) struct FailedWrites {
+    /// Those that a core has given up on, for example because it has stopped.
+    pub(crate) abandoned_count: AtomicUsize,
+    /// Those whose errors neither a ticket nor a sync has delivered.
+    pub(crate) unreported_count: AtomicUsize,
 }
 
 impl PendingWrites {
-    pub(crate) fn new(abandoned_count: Arc<AtomicUsize>) -> Self {
+    pub(crate) fn new(failed: Arc<FailedWrites>) -> Self {
         let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
         let (weight, drained, barrier, unread_error) = Default::default();
-        Self { filter, weight, drained, barrier, unread_error, abandoned_count }
+        Self { filter, weight, drained, barrier, unread_error, failed }
     }
 
     #[inline]
@@ -121,19 +129,22 @@ impl PendingWrites {
             error,
             Error::Interrupted | Error::Closed | Error::NotApplied { .. } | Error::Unknown { .. }
         );
-        self.abandoned_count.fetch_add(is_abandoned.into(), SeqCst);
+        self.failed.abandoned_count.fetch_add(is_abandoned.into(), SeqCst);
     }
 
     pub(super) fn on_unread_error(&self, error: Error) {
-        self.unread_error().get_or_insert(error);
+        self.failed.unreported_count.fetch_add(1, SeqCst);
+        self.unread_error().get_or_insert((error, 0)).1 += 1;
     }
 
     /// Returns and forgets the first error whose ticket was dropped unread.
     pub(crate) fn take_unread_error(&self) -> Option<Error> {
-        self.unread_error().take()
+        let (error, count) = self.unread_error().take()?;
+        self.failed.unreported_count.fetch_sub(count, SeqCst);
+        Some(error)
     }
 
-    fn unread_error(&self) -> MutexGuard<'_, Option<Error>> {
+    fn unread_error(&self) -> MutexGuard<'_, Option<(Error, usize)>> {
         self.unread_error.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -20,6 +20,7 @@ use futures_lite::FutureExt;
 use gridkv_core::exec::job::Access;
 use gridkv_core::machine::Submission;
 use gridkv_core::machine::core_forwarding::Mail;
+use gridkv_core::shard::Shard;
 use gridkv_net::ring::Wait;
 
 use super::executor::{self, AsyncFd};
@@ -301,6 +302,9 @@ impl<D: Driver> EventLoop<'_, D> {
         state.finish_io(ring);
         let now = state.time();
         state.core.close(now);
+        if state.core.shards.iter().any(Shard::has_unsynced_writes) {
+            state.node.has_unsynced_writes.store(true, Ordering::SeqCst);
+        }
         self.driver.drain(now);
         self.driver.parts().0.publish_changes();
         self.driver.handle(DriverEvent::Flush);

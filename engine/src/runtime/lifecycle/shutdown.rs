@@ -54,7 +54,7 @@ impl CoreThreads {
             forget(Arc::clone(&self.node));
             return Ok(());
         }
-        self.node.abandoned_write_count.store(0, Ordering::SeqCst);
+        self.node.failed_writes.abandoned_count.store(0, Ordering::SeqCst);
         self.node.closed.store(true, Ordering::Release);
         self.return_undelivered();
         self.drain();
@@ -67,17 +67,26 @@ impl CoreThreads {
         if let Some(recorder) = self.progress_recorder.take().filter(|_| !has_hung_core) {
             recorder.finish();
         }
-        let is_clean = panicked.is_empty() && !has_hung_core;
+        let has_unsynced_writes = self.node.has_unsynced_writes.load(Ordering::SeqCst);
+        let is_clean = panicked.is_empty() && !has_hung_core && !has_unsynced_writes;
         if let Some(cluster) = self.node.cluster {
             cluster.close(&self.node, is_clean);
         }
-        let abandoned_write_count = self.node.abandoned_write_count.load(Ordering::SeqCst);
-        if abandoned_write_count > 0 {
-            tracing::error!(count = abandoned_write_count, "enqueued writes did not finish");
-        } else if is_clean {
+        let failed = &self.node.failed_writes;
+        let [abandoned_write_count, failed_write_count] =
+            [&failed.abandoned_count, &failed.unreported_count].map(|it| it.load(Ordering::SeqCst));
+        if is_clean && abandoned_write_count + failed_write_count == 0 {
             return Ok(());
         }
-        Err(ShutdownError { panicked, hung, abandoned_write_count })
+        let error = ShutdownError {
+            panicked,
+            hung,
+            abandoned_write_count,
+            failed_write_count,
+            has_unsynced_writes,
+        };
+        tracing::error!(%error, "the shutdown was not clean");
+        Err(error)
     }
 
     /// Returns popped elements to their collections. A member waits for that before it leaves,

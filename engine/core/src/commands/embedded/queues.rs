@@ -24,7 +24,7 @@ use gridkv_cluster::WallTime;
 
 use super::sorted_sets::scored;
 use super::streams::add;
-use super::{Args, End, EntryId, Output, exactly};
+use super::{Args, End, EntryId, Output, Scored, exactly};
 use crate::error::{Error, Halt, Result};
 use crate::exec::parse_number;
 use crate::shard::{Key, View};
@@ -37,6 +37,8 @@ const DUE: &[u8] = b"due";
 const STEP_COUNT_MAX: usize = 16;
 /// The number of members of the schedule among which a full store looks for a job that has failed.
 const SEARCH_COUNT_MAX: u64 = 256;
+/// If all of those are delayed jobs that it cannot deliver, it postpones the due ones by this time.
+const POSTPONEMENT: Duration = Duration::from_secs(10);
 /// The number of delayed jobs that the mark passes in one step.
 const SKIP_COUNT_MAX: usize = 64;
 
@@ -228,6 +230,17 @@ fn claim(
             .iter()
             .find(|it| has_left(&it.0))
             .map(|(member, at)| (member, WallTime::from_millis(*at as u64)));
+        let is_due = |member: &&Scored| member.1 <= score(now);
+        if first.is_none()
+            && members.len() as u64 == SEARCH_COUNT_MAX
+            && members.iter().any(|it| is_due(&it))
+        {
+            SortedSet::update(view, schedule, |set| {
+                let mut due = members.iter().filter(is_due);
+                due.try_for_each(|it| set.insert(&it.0, score(now + POSTPONEMENT)).map(drop))
+            })?;
+            continue;
+        }
         let due = first.filter(|(_, at)| *at <= now);
         let receipt = due.and_then(|(member, _)| Receipt::parse(jobs, member));
         let is_next = |id: StreamId| {

@@ -40,6 +40,21 @@ struct Request {
     answer: oneshot::Sender<Answer>,
 }
 
+/// How long a job waits for its caller.
+#[derive(Clone, Debug)]
+pub struct Patience {
+    /// The time for each call.
+    pub limit: Duration,
+    /// The total time for which the jobs that share this counter have held their locks in vain, in nanoseconds.
+    pub wasted_nanos: Arc<AtomicU64>,
+}
+
+impl From<Duration> for Patience {
+    fn from(limit: Duration) -> Self {
+        Self { limit, wasted_nanos: Arc::default() }
+    }
+}
+
 /// The caller's end of an interactive job. Dropping it ends the job without an effect, unless a commit
 /// has been sent.
 pub struct Connection {
@@ -56,7 +71,7 @@ impl Connection {
     pub fn open(
         (log, action): (Log, Action),
         earlier: &Log,
-        patience: Duration,
+        patience: impl Into<Patience>,
         placement: Placement<'_>,
     ) -> (Box<dyn Job>, Self, oneshot::AsyncReceiver<Answer>) {
         let known = calls(&log, &action).chain(earlier.iter().map(|it| &it.call));
@@ -71,7 +86,7 @@ impl Connection {
             current: Some((action, answer)),
             requests,
             home: Arc::clone(&home),
-            patience,
+            patience: patience.into(),
             result_bytes: 0,
             has_expired: false,
         };
@@ -110,7 +125,7 @@ struct Interactive {
     current: Option<(Action, oneshot::Sender<Answer>)>,
     requests: mpsc::Receiver<Request>,
     home: Arc<AtomicU64>,
-    patience: Duration,
+    patience: Patience,
     result_bytes: usize,
     has_expired: bool,
 }
@@ -172,7 +187,7 @@ impl Interactive {
     /// Returns `None` if the caller has left, or takes too long.
     fn next_request(&self, view: &mut View) -> Result<Option<Request>> {
         let call_count = u32::try_from(self.log.len()).unwrap_or(u32::MAX);
-        let patience = self.patience.saturating_add(PATIENCE_PER_CALL * call_count);
+        let patience = self.patience.limit.saturating_add(PATIENCE_PER_CALL * call_count);
         let deadline = view.budget().clock().monotonic().saturating_add(patience);
         loop {
             match self.requests.try_recv() {
@@ -180,7 +195,12 @@ impl Interactive {
                 Err(mpsc::TryRecvError::Empty) if view.budget().clock().monotonic() < deadline => {
                     view.wait_for_caller()?;
                 }
-                Err(_) => return Ok(None),
+                Err(mpsc::TryRecvError::Empty) => {
+                    let nanos = u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX);
+                    self.patience.wasted_nanos.fetch_add(nanos, Ordering::SeqCst);
+                    return Ok(None);
+                }
+                Err(mpsc::TryRecvError::Disconnected) => return Ok(None),
             }
         }
     }
