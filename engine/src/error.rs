@@ -23,7 +23,7 @@ pub struct ShutdownError {
     /// The number of [enqueued writes](crate::Handle::enqueued) that did not finish, because they kept waiting for
     /// a lock, the disk or replicas. Each may or may not have been applied.
     pub abandoned_write_count: usize,
-    /// The number of detached writes that have failed at any time, and that no [`sync`](crate::Handle::sync) has
+    /// The number of other detached writes that have failed at any time, and that no [`sync`](crate::Handle::sync) has
     /// reported.
     pub failed_write_count: usize,
     /// True if the last writes could not be made durable, because a disk has failed or is full.

@@ -106,13 +106,13 @@ pub(crate) trait Cluster: Send + Sync {
 }
 
 /// The state that all handles to a node share.
-pub(super) struct ApiState {
+pub(crate) struct ApiState {
     pub(super) plugin: Box<dyn Plugin>,
     pub(super) single_flight: SingleFlight,
     pub(super) keyspaces: Keyspaces,
     pub(super) lines: Lines,
     /// The configuration as it was last loaded. It is locked while its file is read or rewritten, never by a core.
-    pub(super) loaded_config: Mutex<Config>,
+    pub(crate) loaded_config: Mutex<Config>,
 }
 
 /// Opens everything that the layers above the runtime keep in a node.
@@ -140,7 +140,7 @@ pub(crate) fn open_resources(
 }
 
 impl ApiState {
-    pub(super) fn of(node: &Node) -> &Self {
+    pub(crate) fn of(node: &Node) -> &Self {
         node.extension().expect("every node has the state of the API")
     }
 }

@@ -97,27 +97,6 @@ impl Handle {
     }
 }
 
-impl Handle {
-    /// Calls `write`, which puts options into the configuration file and returns them. A reload then takes them for
-    /// unchanged. Waits for a reload, so it must not run on a core.
-    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only clients rewrite the file"))]
-    pub(crate) fn rewrite_config(
-        &self,
-        write: impl FnOnce() -> Result<OptionChanges, String>,
-    ) -> Result<(), String> {
-        let loaded = &ApiState::of(self.node()).loaded_config;
-        let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, value) in write()? {
-            if loaded.overridden.contains(name) {
-                tracing::warn!(name, "at the next start, a flag or variable overrides this option");
-            } else {
-                loaded.set(name, &value).expect("the value was already validated");
-            }
-        }
-        Ok(())
-    }
-}
-
 /// The result of reloading a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

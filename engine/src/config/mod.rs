@@ -253,8 +253,8 @@ pub struct Config {
 }
 
 impl Default for Config {
+    // The values of the options are placeholders: their defaults come from `OPTIONS` below.
     fn default() -> Self {
-        // The values of the options are placeholders: their defaults come from `OPTIONS` below.
         let mut config = Self {
             listen: Vec::new(),
             socket_mode: 0,

@@ -8,7 +8,9 @@ use std::sync::{Mutex, PoisonError};
 use gridkv_storage::atomic_file::{Access, replace};
 use toml_edit::{DocumentMut, Value};
 
+use crate::api::plugin::ApiState;
 use crate::api::settings::OptionChanges;
+use crate::runtime::node::Node;
 
 /// The options changed since startup, with their values as text.
 #[derive(Debug, Default)]
@@ -32,7 +34,7 @@ impl ConfigOverrides {
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
     /// The file is replaced atomically and durably, so this must not run on a core. Returns the options.
-    pub(crate) fn write(&self, file: &Path) -> Result<OptionChanges, String> {
+    fn write(&self, file: &Path) -> Result<OptionChanges, String> {
         let overrides = self.changed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
@@ -49,6 +51,21 @@ impl ConfigOverrides {
             .map_err(|error| error_text(&error.source))?;
         Ok(overrides.into_iter().collect())
     }
+}
+
+/// Writes the changed options of a node to its file. A reload then takes them for unchanged. Waits for the disk and
+/// for a reload, so it must not run on a core.
+pub(crate) fn rewrite(node: &Node, file: &Path) -> Result<(), String> {
+    let mut loaded =
+        ApiState::of(node).loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
+    for (name, value) in node.server().config_overrides.write(file)? {
+        if loaded.overridden.contains(name) {
+            tracing::warn!(name, "at the next start, a flag or variable overrides this option");
+        } else {
+            loaded.set(name, &value).expect("the value was already validated");
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

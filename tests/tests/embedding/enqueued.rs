@@ -65,7 +65,8 @@ fn shutdown_reports_writes_that_it_gives_up_on() {
     for key in ["cold", "warm", "text", "cold"] {
         store.enqueued().increment(key, 1).unwrap().detach();
     }
-    assert_eq!(node.shutdown().unwrap_err().to_string(), "2 enqueued writes did not finish");
+    let error = node.shutdown().unwrap_err();
+    assert_eq!((error.abandoned_write_count, error.failed_write_count), (2, 1));
 }
 
 #[test]

@@ -317,7 +317,7 @@ fn full_queue_drains_after_its_workers_have_failed() {
 
 /// The delayed jobs are due before the failed ones, but cannot pass the new jobs before them.
 #[test]
-fn delayed_jobs_hide_no_failed_job_of_a_full_queue() {
+fn delayed_jobs_hide_no_failed_job() {
     let builder = Engine::builder().storage("memory").cores(1);
     let engine = builder.max_memory(256 << 10, Eviction::Refuse).open().unwrap();
     let queue = engine.handle().blocking().queue("jobs").with_timeout(Duration::ZERO);

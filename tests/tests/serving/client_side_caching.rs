@@ -1,9 +1,11 @@
 //! Client-side caching: clients cache the values that they read, and receive invalidations when
 //! those change.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
@@ -175,7 +177,7 @@ fn racing_reads_leave_no_stale_value() {
 
 /// The invalidation for a write may be sent before the reply to a read that has seen that write.
 #[test]
-fn earlier_write_does_not_end_the_tracking_of_a_read() {
+fn woken_read_stays_tracked() {
     let node = Node::on_two_cores();
     let (mut cache, mut writer) = (tracking_client(&node, ""), node.connect());
     for key in node.key_per_shard() {
@@ -184,14 +186,11 @@ fn earlier_write_does_not_end_the_tracking_of_a_read() {
             writer.cmd_text("INFO clients").contains("blocked_clients:1")
         });
         writer.cmd(&format!("XADD {key} 1 field value"));
-        let replies = [cache.reply_text(), cache.reply_text()];
-        let invalidation = format!("invalidate {key}");
-        if replies[0] == invalidation {
-            writer.cmd(&format!("XADD {key} 2 field value"));
-            assert_eq!(cache.reply_text(), invalidation);
-        } else {
-            assert_eq!(replies[1], invalidation);
+        if !matches!(cache.reply(), Value::Map(_)) {
+            assert_matches!(cache.reply(), Value::Map(_));
         }
+        writer.cmd(&format!("XADD {key} 2 field value"));
+        assert_eq!(cache.reply_text(), format!("invalidate {key}"));
     }
     node.stop();
 }

@@ -2,7 +2,7 @@
 //! read, and the prefixes that it subscribes to.
 //!
 //! A key is recorded before its read is dispatched, so no change after the read can be missed. A change
-//! that is reported before the reply has been sent may precede the read, so the key stays tracked. Only
+//! whose invalidation overtakes the reply may precede the read, so the key then stays tracked. Only
 //! a 64-bit keyed hash is stored, because an invalidation carries its key. As in Valkey, keys are
 //! tracked by name, regardless of their database.
 
@@ -127,7 +127,7 @@ impl<C> TrackingTable<C> {
     /// Calls `notify` with each affected client and the keys that it must drop. `None` means all
     /// keys. A broadcast passes stored keys, which identify their databases, instead of names.
     ///
-    /// `notify` returns true if the client awaits the reply to a read, in which case its key stays tracked.
+    /// `notify` returns true if the invalidation may overtake the reply to a read, in which case its key stays tracked.
     pub fn invalidate(
         &mut self,
         entries: &[u8],

@@ -38,15 +38,13 @@
 mod barrier;
 mod client_order;
 mod commands;
-mod eviction;
-mod expiries;
 mod flow;
 mod flush;
 mod incoming;
-mod job_results;
 mod outgoing;
 pub mod readiness;
 mod reads;
+mod removal;
 mod replica_repair;
 mod replicas;
 mod request;
@@ -82,6 +80,7 @@ use self::client_order::ClientOrder;
 use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
 use self::reads::SpeculativeRead;
+use self::removal::{eviction, expiries};
 use self::slot_cleanup::SlotCleanup;
 use self::slots::{HostState, SlotRequest};
 use self::tombstone_gc::TombstoneGc;
@@ -201,6 +200,20 @@ pub struct Replication {
     completed: VecDeque<CompletedRequest>,
 }
 
+impl ReplicationSetup {
+    const fn repair_config(&self) -> anti_entropy::Config {
+        anti_entropy::Config {
+            request_timeout: self.config.request_timeout,
+            quorums: self.config.quorums,
+            drift_max: self.config.drift_max,
+            interval: self.repair_interval,
+            bytes_per_second: self.migration_rate,
+            section_slots: self.section_slots,
+            stream_count_min: self.stream_count_min,
+        }
+    }
+}
+
 impl Replication {
     pub(crate) fn new(setup: ReplicationSetup, shards: &mut Shards, account: Account) -> Self {
         let ReplicationSetup { config, sync_log_bytes, seed, .. } = setup;
@@ -212,16 +225,7 @@ impl Replication {
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
         let ranges = shards.iter().map(Shard::range).collect();
         let (sync_log, sync_reader) = sync_log(sync_log_bytes);
-        let repair_config = anti_entropy::Config {
-            request_timeout: config.request_timeout,
-            quorums: config.quorums,
-            drift_max: config.drift_max,
-            interval: setup.repair_interval,
-            bytes_per_second: setup.migration_rate,
-            section_slots: setup.section_slots,
-            stream_count_min: setup.stream_count_min,
-        };
-        let anti_entropy = AntiEntropy::new(repair_config, ranges, opened_at, seed);
+        let anti_entropy = AntiEntropy::new(setup.repair_config(), ranges, opened_at, seed);
         let mut replication = Self {
             config,
             coordinator: Coordinator::new(config, clock, seed),

@@ -295,11 +295,12 @@ impl<H: Host> Session<H> {
         self.client.tracking.iter_mut().for_each(|it| it.is_reading = is_reading);
     }
 
-    /// Returns true if the reply to a tracked read may be unsent.
+    /// Returns true if an invalidation may overtake the reply to a tracked read. On the same connection, it
+    /// overtakes only that of a blocking command.
     pub fn awaits_tracked_read(&mut self) -> bool {
-        let is_busy = !self.is_drained();
+        let (is_busy, is_blocked) = (!self.is_drained(), self.blocked.is_some());
         self.client.tracking.as_mut().is_some_and(|tracking| {
-            tracking.is_reading &= is_busy;
+            tracking.is_reading &= is_blocked || (is_busy && tracking.redirect.is_some());
             tracking.is_reading
         })
     }

@@ -8,7 +8,7 @@
 //! ```
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use event_listener::Event;
@@ -43,10 +43,20 @@ pub(crate) struct PendingWrites {
 /// Counts the enqueued writes of a node that its shutdown must report.
 #[derive(Debug, Default)]
 pub(crate) struct FailedWrites {
-    /// Those that a core has given up on, for example because it has stopped.
+    pub(crate) is_shutting_down: AtomicBool,
+    /// Those that a core has given up on during the shutdown.
     pub(crate) abandoned_count: AtomicUsize,
-    /// Those whose errors neither a ticket nor a sync has delivered.
+    /// The others whose errors neither a ticket nor a sync has delivered.
     pub(crate) unreported_count: AtomicUsize,
+}
+
+impl FailedWrites {
+    /// Returns true if the shutdown has kept a write from finishing, as opposed to a rejection.
+    fn is_abandoned(&self, error: &Error) -> bool {
+        use Error::{Closed, Interrupted, NotApplied, Unknown};
+        matches!(error, Interrupted | Closed | NotApplied { .. } | Unknown { .. })
+            && self.is_shutting_down.load(SeqCst)
+    }
 }
 
 impl PendingWrites {
@@ -122,19 +132,15 @@ impl PendingWrites {
         self.barrier.wait().await;
     }
 
-    /// Counts a write that has failed because it could not finish, and not because it was rejected.
     #[cold]
     pub(super) fn on_error(&self, error: &Error) {
-        let is_abandoned = matches!(
-            error,
-            Error::Interrupted | Error::Closed | Error::NotApplied { .. } | Error::Unknown { .. }
-        );
-        self.failed.abandoned_count.fetch_add(is_abandoned.into(), SeqCst);
+        self.failed.abandoned_count.fetch_add(self.failed.is_abandoned(error).into(), SeqCst);
     }
 
     pub(super) fn on_unread_error(&self, error: Error) {
-        self.failed.unreported_count.fetch_add(1, SeqCst);
-        self.unread_error().get_or_insert((error, 0)).1 += 1;
+        let count = usize::from(!self.failed.is_abandoned(&error));
+        self.failed.unreported_count.fetch_add(count, SeqCst);
+        self.unread_error().get_or_insert((error, 0)).1 += count;
     }
 
     /// Returns and forgets the first error whose ticket was dropped unread.

@@ -54,7 +54,7 @@ impl CoreThreads {
             forget(Arc::clone(&self.node));
             return Ok(());
         }
-        self.node.failed_writes.abandoned_count.store(0, Ordering::SeqCst);
+        self.node.failed_writes.is_shutting_down.store(true, Ordering::SeqCst);
         self.node.closed.store(true, Ordering::Release);
         self.return_undelivered();
         self.drain();

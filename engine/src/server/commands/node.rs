@@ -1,6 +1,7 @@
 //! Commands on the node as a whole: `CONFIG`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
@@ -15,6 +16,7 @@ use crate::peers::catalog::{Goal, persist, reconcile};
 use crate::peers::settings::{self, SHARED_OPTIONS};
 use crate::runtime::helper_thread;
 use crate::server::driver::ServerCore;
+use crate::server::rewrite::rewrite;
 
 const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
@@ -236,10 +238,8 @@ pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     // A running cache can do without a limit, but the next start would refuse the file.
     let mut settings = call.handle.current_settings().await?;
     settings.set_retention(node.config.retention).map_err(|error| fail(error.to_string()))?;
-    let handle = call.handle.clone();
-    let write =
-        move || handle.rewrite_config(|| handle.node().server().config_overrides.write(&file));
-    let result = helper_thread::run("gridkv-config", write).await;
+    let node = Arc::clone(node);
+    let result = helper_thread::run("gridkv-config", move || rewrite(&node, &file)).await;
     result.map_err(|error| error.to_string()).flatten().map_err(fail)?;
     call.reply_ok();
     Ok(())

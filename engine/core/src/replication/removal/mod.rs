@@ -1,12 +1,15 @@
-//! The results of the jobs that a core has queued for itself.
+//! The requests that a replica makes when its keys are evicted or expire.
+
+pub(super) mod eviction;
+pub(super) mod expiries;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A list that its clones share. It has a mutex only because a job must be `Send`.
-pub(super) struct JobResults<T>(Arc<Mutex<Vec<T>>>);
+/// The results of those requests, in a list that its clones share. It has a mutex only because a job must be `Send`.
+struct JobResults<T>(Arc<Mutex<Vec<T>>>);
 
 impl<T> JobResults<T> {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<T>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

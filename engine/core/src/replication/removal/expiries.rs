@@ -10,11 +10,11 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, WallTime};
 
-use super::job_results::JobResults;
-use super::{QueuedRequest, Replication};
+use super::JobResults;
 use crate::error::Error;
 use crate::exec::job::{Access, JobHeader, ReplicationHooks, with_completion};
 use crate::pubsub::expiries::Expiry;
+use crate::replication::{QueuedRequest, Replication};
 use crate::shard::{Shards, View};
 
 /// The reads may use the core's limit of operations divided by this.
@@ -27,7 +27,7 @@ type WrittenAt = Result<Option<WallTime>, Error>;
 
 /// The expiries that one core has yet to confirm.
 #[derive(Default)]
-pub(super) struct Confirmations {
+pub(in crate::replication) struct Confirmations {
     /// The expiries whose reads have not started, with the times at which they were noticed.
     backlog: VecDeque<(Expiry, Instant)>,
     read_count: usize,
@@ -39,7 +39,7 @@ pub(super) struct Confirmations {
 
 impl Confirmations {
     #[inline]
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(in crate::replication) fn next_deadline(&self) -> Option<Instant> {
         (self.read_count > 0 && !self.results.lock().is_empty()).then_some(Instant::ZERO)
     }
 
@@ -61,7 +61,7 @@ impl Confirmations {
 impl Replication {
     /// Sends the events of the confirmed expiries, and queues the reads for others.
     #[inline]
-    pub(super) fn advance_expiries(&mut self, now: Instant, shards: &Shards) {
+    pub(in crate::replication) fn advance_expiries(&mut self, now: Instant, shards: &Shards) {
         let confirmations = &mut self.confirmations;
         let noticed = shards.changed_keys().expiries.take();
         if noticed.is_empty() && confirmations.read_count == 0 {
