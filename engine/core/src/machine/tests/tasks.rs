@@ -187,7 +187,7 @@ fn stopped_time_revives_no_key() {
     for id in 1..=400 {
         now = now + Duration::from_millis(1);
         pair.cores.iter_mut().for_each(|core| core.shards.set_now(now));
-        pair.send(&format!("EXISTS other{id}"));
+        pair.send(&format!("STRLEN other{id}"));
         pair.run_iteration(id % 2);
     }
     pair.run_until_idle();
