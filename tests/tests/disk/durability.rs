@@ -240,7 +240,7 @@ fn failed_log_makes_held_writes_unknown() {
         }
         assert_eq!(store.set(fresh, "value"), Err(Error::LogFailed));
         assert_eq!(store.get(durable), Ok(Some(b"old".to_vec())));
-        node.stop();
+        assert!(node.shutdown().unwrap_err().has_unsynced_writes);
     }
 }
 

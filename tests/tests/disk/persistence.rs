@@ -22,6 +22,7 @@ fn failed_log_makes_the_node_unready() {
     let (_, body) = http_get(admin, "/readyz");
     assert_contains(&body, &["has failed", "reject writes"]);
     assert_eq!(http_get(admin, "/healthz").0, 200, "it serves reads");
+    assert!(node.shutdown().unwrap_err().has_unsynced_writes);
 }
 
 /// Otherwise no client could read, or delete keys to free space. Writers have a separate readiness
