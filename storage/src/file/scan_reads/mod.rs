@@ -316,11 +316,13 @@ impl<D: Disk> FileStorage<D> {
         self.scan_reads.windows.insert(at, window);
     }
 
-    /// Returns true if a key scan includes the record.
+    /// Returns true if a key scan includes the record. One on a bad block may become readable again, so a scan
+    /// fails rather than omit it.
     pub(super) fn is_scannable(&self, meta: &RecordMeta) -> bool {
         meta.is_live(self.now)
             && !meta.is_hidden
-            && !self.damaged_locations.contains_key(&meta.location)
+            && (!self.damaged_locations.contains_key(&meta.location)
+                || self.log.file(meta.location.file).damage.has_bad_blocks)
     }
 
     /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
