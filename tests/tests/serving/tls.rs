@@ -234,7 +234,12 @@ fn certificate_never_becomes_the_open_default_user() {
     node.connect().cmd_ok("ACL SETUSER app off");
     let mut revoked = authority.client(&node, Some("app"));
     for _ in 0..2 {
-        check_reply(&mut revoked, &["GET", "k"], "-NOAUTH Authentication required.\r\n");
+        // A wrong reply must not be shorter, or the check would wait for the rest.
+        check_reply(
+            &mut revoked,
+            &["ECHO", &"x".repeat(40)],
+            "-NOAUTH Authentication required.\r\n",
+        );
         check_reply(&mut revoked, &["RESET"], "+RESET\r\n");
     }
     node.stop();
