@@ -117,6 +117,8 @@ pub fn burst(server: &ServerProcess, lines: &[&str], last_reply: &Value) -> u64 
         }
     }
     for client in &mut clients {
+        // The first client may be the last to be served.
+        client.allow_long_requests();
         let replies: Vec<_> = lines.iter().map(|_| client.reply()).collect();
         assert_eq!(replies.last(), Some(last_reply));
     }
