@@ -33,6 +33,11 @@ impl Directory {
         node_files: Option<NodeFiles>,
     ) -> Result<(), DirectoryError> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        // If the directory has been moved, another node may use the path by now.
+        let not_found = || Err(io("find", &self.path)(ErrorKind::NotFound.into()));
+        if lock.as_ref().is_some_and(|lock| !lock.is_at(&self.path)) {
+            return not_found();
+        }
         let path = self.path.join(MANIFEST);
         let progress: Vec<_> = (0..self.shard_count()).map(progress_of).collect();
         let is_recorded = self.lineages.iter().map(Lineage::recorded).eq(progress.iter().copied());
@@ -41,9 +46,8 @@ impl Directory {
         if is_recorded && node_files == *recorded_files && path.exists() {
             return Ok(());
         }
-        // If the directory has been moved, another node may use the path by now.
-        if !lock.as_ref().is_some_and(|lock| lock.is_at(&self.path)) {
-            return Err(io("find", &self.path)(ErrorKind::NotFound.into()));
+        if lock.is_none() {
+            return not_found();
         }
         let mut manifest = self.manifest.with_progress(&progress);
         manifest.node_files = node_files;

@@ -25,7 +25,7 @@ use gridkv_cluster::Token;
 use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
-use super::recovery::files::{JournalWatch, has_missing_files};
+use super::recovery::files::{DirectoryWatch, JournalWatch, has_missing_files};
 use super::trees::{DiskUsage, Trees};
 use super::undo::ReplacedValue;
 use crate::backend::{LogPosition, Ticket};
@@ -169,6 +169,7 @@ impl Writer {
         let mut journals = JournalWatch::default();
         journals.check(&trees);
         let state = WriterState {
+            directory: DirectoryWatch::new(&trees)?,
             journals,
             trees,
             ledger,
@@ -225,6 +226,7 @@ struct WriterState {
     /// The time of the next search for missing files, and the result of the last.
     file_check_at: Instant,
     suspects_missing_files: bool,
+    directory: DirectoryWatch,
     journals: JournalWatch,
     has_missing_files: Arc<AtomicBool>,
 }
@@ -232,9 +234,15 @@ struct WriterState {
 impl WriterState {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
-            self.check_files();
             let sync_deadline = self.sync_deadline.filter(|at| *at <= self.file_check_at);
-            let result = match jobs.recv_deadline(sync_deadline.unwrap_or(self.file_check_at)) {
+            let job = jobs.recv_deadline(sync_deadline.unwrap_or(self.file_check_at));
+            if let Err(error) = self.directory.check() {
+                // The journal is still open, so its writes can be made durable where it is now.
+                let _ = catch_panic(|| self.trees.database.persist(PersistMode::SyncData));
+                return self.fail(error.into());
+            }
+            self.check_files();
+            let result = match job {
                 Ok(job) => catch_panic(|| self.execute(job)),
                 Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() => Ok(()),
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
@@ -249,10 +257,14 @@ impl WriterState {
                 }
             };
             if let Err(error) = result {
-                tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
-                return self.replies.send(Completion::Failed(error));
+                return self.fail(error);
             }
         }
+    }
+
+    fn fail(&self, error: fjall::Error) {
+        tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
+        self.replies.send(Completion::Failed(error));
     }
 
     /// Searches for missing files if that is due. Only two searches in a row are conclusive.

@@ -438,3 +438,26 @@ fn shutdown_saves_the_data_of_removed_files() {
         assert!(is_intact(&data) && has_all_data(&start(backend, &data)));
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn moved_node_spares_its_successor() {
+    for backend in ["file", "lsm"] {
+        let (root, data) = temp_path("data");
+        let mut moved = start(backend, &data);
+        write(&moved, backend, 1);
+        moved.pause();
+        fs::rename(&data, root.path().join("moved")).unwrap();
+        let mut successor = start(backend, &data);
+        write(&successor, backend, 1);
+        write(&successor, backend, LAST_ROUND);
+        moved.signal(rustix::process::Signal::CONT);
+        // These writes may fail. Otherwise they would make `lsm` write tables.
+        let value = ".".repeat(256 << 10);
+        moved.connect().pipeline((0..100).map(|number| format!("SET other:{number} {value}")));
+        wait_for("the move is reported", || !status(&moved).starts_with("OK"));
+        moved.terminate();
+        assert!(successor.terminate().success());
+        assert!(is_intact(&data) && has_all_data(&start(backend, &data)), "{backend}");
+    }
+}

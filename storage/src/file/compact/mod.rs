@@ -36,6 +36,7 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 
 use self::probe::Probe;
+use self::salvage::Retry;
 use super::FileStorage;
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, peek_record, read_record, size_u32,
@@ -120,6 +121,7 @@ pub(super) struct Compaction {
     abandoned: Vec<FileId>,
     /// The client bytes at the last search, and the segment from which on there are only copies.
     copies_since: Option<(u64, SegmentId)>,
+    retry: Retry,
 }
 
 /// The progress of compacting one segment.
@@ -209,7 +211,8 @@ impl<D: Disk> FileStorage<D> {
                 return Some(compaction.next_pick_at);
             }
             let is_due = compaction.awaits_light_load && !self.awaits_borrowed_space();
-            return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
+            let due_at = is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
+            return due_at.into_iter().chain(compaction.retry.due_at).min();
         };
         let is_runnable = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
         let is_stalled = compaction.is_stalled || self.log.has_backlog() || self.is_unsealed(job);
@@ -341,6 +344,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Searches for a segment to compact, unless a search within [`PICK_INTERVAL`] found none.
     fn next_job(&mut self) -> Option<Job> {
+        self.retry_failed_reads();
         let is_early = self.log.now() < self.compaction.next_pick_at;
         self.compaction.is_pick_awaited = is_early && self.damaged_count > 0;
         if is_early || self.awaits_borrowed_space() {
@@ -518,6 +522,9 @@ impl<D: Disk> FileStorage<D> {
             pause_until = pause_until.max(started_at + self.background_io_time(buffer.len()));
         }
         self.compaction.pause_until = Some(pause_until);
+        if result.is_err() {
+            self.on_failed_read(job.file);
+        }
         let Poll::Ready(chunk) = self.collect_chunk(&mut job, buffer.filter(|_| result.is_ok()))
         else {
             self.compaction.job = Some(job);
@@ -525,7 +532,7 @@ impl<D: Disk> FileStorage<D> {
         };
         let Some(bytes) = chunk else {
             let reason = format!("it cannot be read: {result:?}");
-            // The error may be transient, so a file is given up only at its second.
+            // The first error is followed by a probe, and the second by a later retry.
             let file = self.log.file_mut(job.file);
             file.damage.is_salvaged = file.state == FileState::Damaged;
             return self.quarantine(job.file, job.offset, &reason);

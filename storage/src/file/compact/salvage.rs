@@ -6,7 +6,14 @@
 //! - A live record stays until it is repaired, replaced or deleted, and its reads fail meanwhile.
 //! - A tombstone is still effective through the table of contents, but cannot be copied without its
 //!   key. The older segments are compacted instead, after which it shadows nothing.
+//!
+//! An error of the disk may end at any time, so such a file is tried again, at growing intervals.
 
+use std::time::Duration;
+
+use gridkv_cluster::Instant;
+
+use super::shortage::copy_bytes;
 use super::{Candidate, Job, Stage, retained_bytes};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId};
 use crate::file::FileStorage;
@@ -15,8 +22,45 @@ use crate::file::log::{FileMeta, FileState};
 
 /// Bytes to read for a commit of unknown length. A longer commit consists of a single record.
 const UNKNOWN_COMMIT_BYTES: usize = 1 << 20;
+const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_mins(10);
+
+/// The schedule on which the files with failed reads are tried again.
+#[derive(Default)]
+pub(super) struct Retry {
+    pub(super) due_at: Option<Instant>,
+    /// Zero once a retry has found no such file.
+    interval: Duration,
+}
 
 impl<D: Disk> FileStorage<D> {
+    pub(super) fn on_failed_read(&mut self, file: FileId) {
+        self.log.file_mut(file).damage.has_failed_read = true;
+        let Retry { due_at, interval } = &mut self.compaction.retry;
+        due_at.get_or_insert(self.log.now() + RETRY_INTERVAL_MIN.max(*interval));
+    }
+
+    /// Makes those files candidates again, if that is due.
+    pub(super) fn retry_failed_reads(&mut self) {
+        let now = self.log.now();
+        if self.compaction.retry.due_at.is_none_or(|at| now < at) {
+            return;
+        }
+        let mut has_found = false;
+        for file in self.log.files.iter_mut().flatten().filter(|it| it.state == FileState::Damaged)
+        {
+            if std::mem::take(&mut file.damage.has_failed_read) {
+                file.damage.is_salvaged = false;
+                has_found = true;
+            }
+        }
+        let doubled = 2 * self.compaction.retry.interval;
+        let interval = doubled.clamp(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
+        let next = Retry { due_at: Some(now + interval), interval };
+        self.compaction.retry = if has_found { next } else { Retry::default() };
+        self.trigger_compaction();
+    }
+
     /// Marks a sealed file as damaged. Its readable records remain available.
     pub(in crate::file) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
         self.damaged_count += 1;
@@ -58,13 +102,22 @@ impl<D: Disk> FileStorage<D> {
             let own = candidate((file, meta));
             match meta.live_bytes {
                 0 if own.retained == 0 => Some(own),
+                _ if !meta.damage.is_salvaged => self.can_afford(&own).then_some(own),
                 _ if self.log.is_short() => None,
-                _ if !meta.damage.is_salvaged => Some(own),
                 0 => self.log.numbered_files().find(|(_, it)| is_oldest(it)).map(candidate),
                 _ => None,
             }
         })?;
         Some(Job { is_urgent: false, ..self.new_job(chosen) })
+    }
+
+    /// The copies may not free the file, so on a full disk they may take only half of the reserve.
+    fn can_afford(&self, candidate: &Candidate) -> bool {
+        let file = self.log.file(candidate.file);
+        !self.log.is_short()
+            || (2 * copy_bytes(file, candidate.retained) <= self.log.compaction_space(file)
+                && self.can_copy(candidate.file, candidate.retained)
+                && self.returns_space(candidate))
     }
 
     /// Records that the bytes at offset `at` of the current chunk are invalid.

@@ -15,7 +15,7 @@ const PADDING_DIVISOR: u64 = 128;
 
 /// Returns an upper bound on the space for copies of `retained` bytes of a file's records. Their
 /// table of contents is no larger than they are, or than the one that the file has.
-fn copy_bytes(file: &FileMeta, retained: u64) -> u64 {
+pub(super) fn copy_bytes(file: &FileMeta, retained: u64) -> u64 {
     let toc_bytes = u64::from(file.bytes - file.data_end).saturating_sub(BLOCK_BYTES as u64);
     retained + retained.min(toc_bytes)
 }

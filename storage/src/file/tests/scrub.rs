@@ -144,12 +144,16 @@ fn records_on_a_bad_block_can_be_repaired() {
 }
 
 #[test]
-fn outage_of_the_disk_marks_no_record() {
+fn outage_of_the_disk_leaves_no_damage() {
     let (mut fx, disk, model) = open_with_scrub(7, 0, |_, _, _| {});
     let before = versions(&fx);
     disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
     run_for(&mut fx, 2 * INTERVAL);
     disk.set_faults(Faults::NONE);
     assert_eq!(versions(&fx), before);
+    fx.assert_contents(&model);
+    assert!(fx.stats().damaged_file_count > 0);
+    run_for(&mut fx, 3 * INTERVAL);
+    assert_eq!(fx.stats().damaged_file_count, 0, "compaction has tried the files again");
     fx.assert_contents(&model);
 }

@@ -148,6 +148,31 @@ pub(in crate::lsm) fn has_missing_files(trees: &Trees) -> bool {
         || !trees.all().into_iter().all(is_complete)
 }
 
+/// Notices that the path of an open database leads to another directory. fjall creates and removes its files by
+/// path, so it would destroy the database of a node that has started there.
+pub(in crate::lsm) struct DirectoryWatch {
+    path: PathBuf,
+    /// Keeps the inode from being reused.
+    handle: File,
+}
+
+impl DirectoryWatch {
+    pub(in crate::lsm) fn new(trees: &Trees) -> io::Result<Self> {
+        let path = parent_of(parent_of(trees.records.path())).to_owned();
+        Ok(Self { handle: File::open(&path)?, path })
+    }
+
+    /// Fails if that has happened. A path that leads nowhere is harmless.
+    pub(in crate::lsm) fn check(&self) -> io::Result<()> {
+        match [self.handle.metadata(), self.path.metadata()] {
+            [Ok(own), Ok(found)] if (own.dev(), own.ino()) != (found.dev(), found.ino()) => {
+                Err(io::Error::other(format!("{} has been replaced", self.path.display())))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// Notices that a journal of an open database has been replaced or truncated. fjall only appends to them.
 #[derive(Default)]
 pub(in crate::lsm) struct JournalWatch {
