@@ -45,6 +45,10 @@ fn standalone_restore_has_users_and_functions() {
         run_cli(&[&["restore", "--from", &path, "--data", into], options].concat())
     };
     assert!(restore(utf8(&restored), &[]).assert_success().contains("restored 2 users"));
+    let (users, aside) = (restored.join("users.acl"), dir.path().join("aside"));
+    std::fs::rename(&users, &aside).unwrap();
+    run_cli(&["check", "--data", utf8(&restored)]).assert_failure("users.acl");
+    std::fs::rename(&aside, &users).unwrap();
 
     let node = ServerProcess::on_disk(&restored, "--cores 1 --password new");
     let mut client = node.connect();

@@ -106,6 +106,11 @@ impl Index {
         put_and_verify(store, key, to_sealed_toml(self).as_bytes())
     }
 
+    /// Fails unless the store still has the copy that was saved last.
+    pub(super) fn check_saved(&self, store: &dyn Store) -> StoreResult<()> {
+        store.get(&Self::keys(&self.owner)[self.generation as usize % 2]).map(drop)
+    }
+
     /// Returns the parts, oldest first.
     pub(super) fn parts(&self) -> Vec<UploadedPart> {
         self.parts.keys().filter_map(|id| self.part(id)).collect()
@@ -213,10 +218,17 @@ impl Index {
             self.unknown.push(part);
             return Ok(());
         };
-        for file in &manifest.files {
-            self.add_file(&part.key_of(file), &file.xxh3, &part.id);
+        // The store has only seemed to lack the manifest, so no command is deleting the files.
+        let was_released =
+            self.files.get(&part.manifest_key()).is_some_and(|it| it.state == FileState::Released);
+        let files = manifest.files.iter().map(|it| (part.key_of(it), it.xxh3.clone()));
+        for (key, xxh3) in files.chain([(part.manifest_key(), checksum(&bytes))]) {
+            self.add_file(&key, &xxh3, &part.id);
+            let file = self.files.get_mut(&key).expect("it has just been added");
+            if was_released && file.state == FileState::Released {
+                file.state = FileState::Unverified;
+            }
         }
-        self.add_file(&part.manifest_key(), &checksum(&bytes), &part.id);
         self.parts.insert(part.id, PartEntry { is_damaged: part.is_damaged, is_pending: false });
         Ok(())
     }

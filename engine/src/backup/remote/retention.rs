@@ -59,6 +59,15 @@ pub(super) fn prune(
         garbage.extend(index.files.remove(&key).map(|it| stored_key(&key, it.is_spare)));
     }
     index.save(store)?;
+    if !garbage.is_empty() {
+        // A store that is not mounted looks empty, and may have done so before it took the index.
+        index.adopt_listed(store)?;
+        index.check_saved(store)?;
+        if !index.unknown.is_empty() {
+            return Err(describe_unknown(&index));
+        }
+        garbage.retain(|key| !index.needs(key.strip_suffix(SPARE_SUFFIX).unwrap_or(key)));
+    }
     garbage.iter().try_for_each(|key| store.delete(key))?;
     Ok(removed)
 }

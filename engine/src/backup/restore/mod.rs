@@ -373,6 +373,7 @@ impl Restore<'_> {
         for (name, bytes) in self.extra_files.iter().chain(&catalog::node_files(&self.catalog)) {
             sources::write_new(&temp_dir.join(name), bytes)?;
         }
+        directory.record_node_files().map_err(|error| error_chain(&error))?;
         File::open(temp_dir).and_then(|it| it.sync_all()).map_err(write_error(temp_dir))?;
         Ok(restored)
     }

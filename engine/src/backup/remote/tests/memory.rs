@@ -17,6 +17,8 @@ pub(super) struct State {
     pub(super) call_count: u64,
     /// The calls that fail. The first one deletes the file if it is a write.
     pub(super) outage: Range<u64>,
+    /// The calls that find nothing and write nothing, like those to an empty mount point that is read-only.
+    pub(super) unmounted: Range<u64>,
     /// The removal of a snapshot: it begins before one call, and deletes the files before another.
     pub(super) removal: Option<(Range<u64>, String)>,
     /// The files that it has yet to delete.
@@ -29,6 +31,10 @@ pub(super) struct Memory(Mutex<State>);
 pub(super) type TestStore = RetryingStore<Memory>;
 
 impl State {
+    fn is_unmounted(&self) -> bool {
+        self.unmounted.contains(&(self.call_count - 1))
+    }
+
     pub(super) fn finish_removal(&mut self) {
         std::mem::take(&mut self.doomed).iter().for_each(|key| drop(self.files.remove(key)));
     }
@@ -77,6 +83,9 @@ impl Store for Memory {
                 state.files.remove(key);
             }
         })?;
+        if state.is_unmounted() {
+            return Err(StoreError::new(Failure::Unavailable, "read-only"));
+        }
         state.unreadable.remove(key);
         state.files.insert(key.to_owned(), bytes.to_vec());
         Ok(())
@@ -84,7 +93,7 @@ impl Store for Memory {
 
     fn get(&self, key: &str) -> StoreResult<Vec<u8>> {
         let state = self.begin_call()?;
-        match state.files.get(key) {
+        match state.files.get(key).filter(|_| !state.is_unmounted()) {
             None => Err(StoreError::new(Failure::Absent, format!("no {key}"))),
             Some(_) if state.unreadable.contains(key) => {
                 Err(StoreError::new(Failure::Unavailable, "the body broke off"))
@@ -95,13 +104,19 @@ impl Store for Memory {
 
     fn list(&self, folder: &str) -> StoreResult<Vec<String>> {
         let (state, prefix) = (self.begin_call()?, format!("{folder}/"));
+        if state.is_unmounted() {
+            return Ok(Vec::new());
+        }
         let visible =
             state.files.keys().filter(|key| state.hidden.is_none_or(|it| !key.contains(it)));
         Ok(visible.filter_map(|key| key.strip_prefix(&prefix)).map(str::to_owned).collect())
     }
 
     fn delete(&self, key: &str) -> StoreResult<()> {
-        self.begin_call()?.files.remove(key);
+        let mut state = self.begin_call()?;
+        if !state.is_unmounted() {
+            state.files.remove(key);
+        }
         Ok(())
     }
 }

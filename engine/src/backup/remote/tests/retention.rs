@@ -117,3 +117,24 @@ fn removal_frees_the_files_of_former_nodes() {
         assert_eq!(store.state().files.len(), 2 + usize::from(has_indexes));
     }
 }
+
+/// The store looks empty for each range of calls of an upload and its cleanup.
+#[test]
+#[ignore = "slow"]
+fn missing_mount_costs_no_backup() {
+    let before = Memory::open();
+    before.upload(&part("a", "first", 1), "ab").unwrap();
+    before.upload(&part("a", "second", 2), "bc").unwrap();
+    let round = |store: &TestStore, cut_ms, letters| {
+        store.upload(&part("a", "auto-x", cut_ms), letters).and_then(|_| prune_a(store, 1))
+    };
+    for (start, len) in (0..80).flat_map(|start| (1..20).map(move |len| (start, len))) {
+        let store = Memory::open();
+        store.state().files = before.state().files.clone();
+        store.state().unmounted = start..start + len;
+        let _ = round(&store, 3, "cd");
+        store.state().unmounted = 0..0;
+        round(&store, 4, "de").unwrap();
+        assert_eq!(store.intact_cuts("a"), [1, 2, 4], "calls {start} to {}", start + len);
+    }
+}
