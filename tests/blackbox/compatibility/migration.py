@@ -572,6 +572,13 @@ def source_without_psync_is_scanned(cluster, binary):
 
 
 @check(VALKEY)
+def replica_without_its_primary_is_not_scanned(cluster, binary):
+    options = "--rename-command", "PSYNC", "", "--replicaof", LOCAL, next(PORTS)
+    source, [node] = start_source(cluster, binary, *options), cluster.start()
+    expect_cli(cluster, 1, "lost its primary", "import", f"redis://{source.endpoint}", "--node", node.endpoint)
+
+
+@check(VALKEY)
 def scan_starts_over_after_a_restart_of_the_source(cluster, binary):
     """The order of the keys depends on a seed that each process draws."""
     source, [node] = start_source(cluster, binary, "--rename-command", "PSYNC", ""), cluster.start()
@@ -692,6 +699,17 @@ def restart_of_an_unsynced_target_leads_to_a_new_copy(cluster, binary):
     node.client.must("SAVE")
     source.client.must("INCR", "n")
     until(lambda: node.client("GET", "n"), "the write")
+    node.kill()
+    node.start().ready()
+    tool.wait_for("copying all keys again").wait_for("caught up").finish()
+    expect_equal(cluster, source, node)
+
+
+@check(VALKEY)
+def restart_of_an_evicting_target_leads_to_a_new_copy(cluster, binary):
+    source, [node] = start_source(cluster, binary), cluster.start(eviction="lru", max_memory="1GiB")
+    source.client.must("SET", "first", 1)
+    node, tool = follow(cluster, source)
     node.kill()
     node.start().ready()
     tool.wait_for("copying all keys again").wait_for("caught up").finish()

@@ -18,7 +18,7 @@ use gridkv_core::types::hash::Fields;
 use super::client::{Client, Evictions};
 use super::source::{PART_BYTES_MAX, Parts};
 use super::staging::{Incomplete, Outcome, Staging, staging_name};
-use super::{INTERRUPTED, Result, describe_key, log, now};
+use super::{INTERRUPTED, Result, Stop, describe_key, log, now};
 use crate::aof::RecoveredKey;
 use crate::aof::follow::{Key, Mapping};
 use crate::cli::connection::{Address, request};
@@ -136,18 +136,23 @@ impl Loader {
     }
 
     /// Counts the keys that any member of the target has evicted since the previous call as skipped.
-    /// Returns false if there may be more, because a process has not answered or is still evicting.
+    /// Returns false if there may be more, because a process has not answered or is still evicting. Fails if one
+    /// has restarted, which resets its count.
     pub(super) fn count_evictions(&mut self) -> Result<bool> {
         let Evictions { counts, is_partial, is_unfinished, is_enabled } =
             self.client.evictions()?;
-        let has_answered = !is_partial && self.evictions.keys().all(|run| counts.contains_key(run));
+        if is_enabled && !is_partial && self.evictions.keys().any(|run| !counts.contains_key(run)) {
+            return Err(Stop::CopyAgain(format!(
+                "cannot be sure that no key was {EVICTED}: a process of the target has restarted"
+            )));
+        }
         for (run, count) in counts {
             let before = self.evictions.insert(run, count).unwrap_or(0);
             if count > before {
                 *self.report.skipped.entry(EVICTED.to_owned()).or_default() += count - before;
             }
         }
-        Ok(!is_enabled || (has_answered && !is_unfinished))
+        Ok(!is_enabled || !(is_partial || is_unfinished))
     }
 
     /// Writes the remaining keys, and counts those that the target has evicted as skipped. Fails if it may have
@@ -160,7 +165,7 @@ impl Loader {
             return Ok(());
         }
         Err(format!(
-            "cannot be sure that no key was {EVICTED}: a process of the target has restarted, \
+            "cannot be sure that no key was {EVICTED}: a process of the target \
              is still evicting or does not answer; turn eviction off during the import"
         )
         .into())

@@ -4,6 +4,7 @@
 
 use super::Options;
 use crate::aof::RecoveredKey;
+use crate::cli::connection::info_field;
 use crate::migration::keys::Cursor;
 use crate::migration::loader::Loader;
 use crate::migration::server::Server;
@@ -16,6 +17,7 @@ const KEYS_PER_READ: usize = 64;
 pub(super) fn copy(options: &Options, loader: &mut Loader) -> Result {
     let primaries = topology::discover(&options.source)?;
     let mut source = Server::connect(std::slice::from_ref(&options.source))?;
+    check_links(&mut source)?;
     match read_libraries(&mut source.shards[0].1) {
         Ok(all) => all.iter().try_for_each(|(name, code)| loader.write_library(name, code))?,
         Err(stop) => loader
@@ -38,7 +40,21 @@ pub(super) fn copy(options: &Options, loader: &mut Loader) -> Result {
     if topology::discover(&options.source)? != primaries {
         return Err(topology::RESHARDED.to_owned().into());
     }
+    check_links(&mut source)?;
     loader.confirm()
+}
+
+/// Fails if the source is a replica that has lost its primary. It still answers, but its keys may be outdated.
+fn check_links(source: &mut Server) -> Result {
+    for (_, client) in &mut source.shards {
+        if info_field(&client.info("replication")?, "master_link_status")
+            .is_some_and(|it| it != "up")
+        {
+            let endpoint = &client.address().endpoint;
+            return Err(format!("{endpoint} is a replica that has lost its primary").into());
+        }
+    }
+    Ok(())
 }
 
 fn copy_keys(source: &mut Server, database: u64, keys: &[Vec<u8>], loader: &mut Loader) -> Result {
