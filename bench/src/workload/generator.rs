@@ -111,6 +111,9 @@ pub struct Generator {
     renderer: Renderer,
     /// The collections that follow the strings, if the generator loads keys.
     loaded_collections: Vec<Collection>,
+    /// The number of tags, if it loads strings whose names start with one.
+    loaded_tag_count: Option<u64>,
+    tagged_key: Vec<u8>,
     trace: Option<Arc<Trace>>,
     values: ValuePool,
     rows: Vec<Vec<u8>>,
@@ -171,7 +174,8 @@ impl Generator {
         let partition = Partition { index: 0, count: 1, in_flight_max: 0 };
         let keys = KeySource::Sequence { next: keys.start, keys };
         let strings = Self::new(workload, keys, Mix::from_read_share(0.0), partition, stream);
-        Self { loaded_collections: workload.collections.clone(), ..strings }
+        let loaded_collections = workload.collections.clone();
+        Self { loaded_collections, loaded_tag_count: workload.key_tag_count(), ..strings }
     }
 
     fn new(
@@ -197,6 +201,8 @@ impl Generator {
             commands: workload.commands.clone(),
             renderer: Renderer::new(workload),
             loaded_collections: Vec::new(),
+            loaded_tag_count: None,
+            tagged_key: Vec::new(),
             trace: workload.trace.clone(),
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
@@ -264,6 +270,8 @@ impl Generator {
             Some(trace) => (trace.key(key_index), trace.database(key_index)),
             None => (self.key.format(key_index), None),
         };
+        let key =
+            with_tag(key, self.loaded_tag_count.map(|it| key_index % it), &mut self.tagged_key);
         let (encoded, command_count) = match self.trace.as_ref().zip(spec.step) {
             // A request has far fewer than 2^32 commands.
             _ if generated_count > 0 => (&self.encoded[..], generated_count as u32),
@@ -325,7 +333,10 @@ impl Generator {
             Some(trace) => trace.key(spec.key_index),
             None => self.key.format(spec.key_index),
         };
-        let Operation::Command(index) = spec.operation else { return key };
+        let Operation::Command(index) = spec.operation else {
+            let tag = self.loaded_tag_count.map(|it| spec.key_index % it);
+            return with_tag(key, tag, &mut self.tagged_key);
+        };
         let choices = Choices { key_index: spec.key_index, key, value_id: spec.value_id };
         self.renderer.routing_key(&self.commands[usize::from(index)], choices, &mut self.values)
     }
@@ -371,6 +382,14 @@ impl Generator {
             row.extend_from_slice(self.key.format(key));
         }
     }
+}
+
+/// Returns the name that `{tag:COUNT}{key}` has, or `key` itself without a tag.
+#[inline]
+fn with_tag<'a>(key: &'a [u8], tag: Option<u64>, buffer: &'a mut Vec<u8>) -> &'a [u8] {
+    let Some(tag) = tag else { return key };
+    *buffer = [b"{", itoa::Buffer::new().format(tag).as_bytes(), b"}", key].concat();
+    buffer
 }
 
 /// Returns the collection and its key for an index into all keys to load, unless that is a string.

@@ -340,7 +340,11 @@ impl Connection {
                 if request.ends_with_wait && self.first_error.is_none() {
                     self.first_error = self.wait_error(reply);
                 }
-                let result = self.first_error.take().map_or(Ok(reply), Err);
+                let is_empty =
+                    is_empty_aggregate(&self.input[self.consumed - reply.len..self.consumed]);
+                let kind = if is_empty { ReplyKind::Null } else { reply.kind };
+                let result =
+                    self.first_error.take().map_or(Ok(ScannedReply { kind, ..reply }), Err);
                 return Ok(Some(Response { request, result }));
             }
             request.leading_reply_count -= 1;
@@ -403,6 +407,16 @@ impl Connection {
     fn reply_text(&self, reply: ScannedReply) -> String {
         error_text(&self.input[self.consumed - reply.len..self.consumed])
     }
+}
+
+/// Returns true for an array, a set or a map that has only nulls, if anything.
+#[inline]
+fn is_empty_aggregate(reply: &[u8]) -> bool {
+    matches!(reply.first(), Some(b'*' | b'~' | b'%'))
+        && reply
+            .split_inclusive(|it| *it == b'\n')
+            .skip(1)
+            .all(|it| matches!(it, b"$-1\r\n" | b"_\r\n"))
 }
 
 fn error_text(reply: &[u8]) -> String {

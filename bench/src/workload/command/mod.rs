@@ -89,6 +89,14 @@ impl CustomCommand {
         self.segments().any(|it| matches!(it, Segment::Key { .. }))
     }
 
+    /// Returns the number of tags if each of the numbered keys directly follows a tag.
+    pub(super) fn key_tag_count(&self) -> Option<u64> {
+        let is_key = |it: &Segment| matches!(it, Segment::Key { .. });
+        let mut keys = self.commands.iter().flatten().filter(|it| it.iter().any(is_key));
+        keys.all(|it| matches!(it[..], [Segment::Tag, Segment::Key { .. }]))
+            .then_some(self.tag_count)
+    }
+
     /// Returns the types of the collections that the commands refer to.
     pub(crate) fn collection_types(&self) -> impl Iterator<Item = CollectionType> {
         self.segments().filter_map(|it| match it {
