@@ -203,6 +203,9 @@ async fn reconfigure(
     }
     if let Some(at) = position_of("acl_file") {
         node.server().users.check_files().map_err(|reason| (at, reason))?;
+        if let Some(at) = position_of("password") {
+            node.server().users.check_password(&settings.password).map_err(|it| (at, it))?;
+        }
     }
     if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
         let credentials =

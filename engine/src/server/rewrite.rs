@@ -24,6 +24,10 @@ impl ConfigOverrides {
         overrides.extend(changes.iter().cloned());
     }
 
+    fn get(&self, name: &str) -> Option<String> {
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+    }
+
     /// Forgets the options that the file has changed since.
     pub(crate) fn forget(&self, names: &[&'static str]) {
         self.changed
@@ -46,8 +50,9 @@ impl ConfigOverrides {
             *new.decor_mut() = old.decor().clone();
             *item = toml_edit::Item::Value(new);
         }
-        // Keep the permissions of the old file, because it may contain a password.
-        replace(file, ".new", Access::Inherited, document.to_string().as_bytes())
+        // Keep a symbolic link, and the permissions of the old file, because it may contain a password.
+        let target = file.canonicalize().map_err(|error| error_text(&error))?;
+        replace(&target, ".new", Access::Inherited, document.to_string().as_bytes())
             .map_err(|error| error_text(&error.source))?;
         Ok(overrides.into_iter().collect())
     }
@@ -58,6 +63,9 @@ impl ConfigOverrides {
 pub(crate) fn rewrite(node: &Node, file: &Path) -> Result<(), String> {
     let mut loaded =
         ApiState::of(node).loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(password) = node.server().config_overrides.get("password") {
+        node.server().users.check_password(&password)?;
+    }
     for (name, value) in node.server().config_overrides.write(file)? {
         if loaded.overridden.contains(name) {
             tracing::warn!(name, "at the next start, a flag or variable overrides this option");

@@ -437,6 +437,26 @@ fn reload_after_a_rewrite_restores_no_flag() {
     assert_eq!(line["fields"]["changed"], "[]", "{line}");
 }
 
+#[test]
+fn password_that_would_be_ignored_is_refused() {
+    let users = config_file("").into_temp_path();
+    let options = |password| format!("acl_file = {:?}\npassword = {password:?}\n", utf8(&users));
+    let file = config_file(&options("old")).into_temp_path();
+    let mut program = ServerProcess::start(&["--config", utf8(&file)]);
+    let mut client = program.connect();
+    for line in ["AUTH old", "ACL SAVE", "CONFIG SET requirepass new"] {
+        client.cmd_ok(line);
+    }
+    assert_contains(&client.cmd_error("CONFIG REWRITE"), &["another password"]);
+    client.cmd_ok("ACL SAVE");
+    client.cmd_ok("CONFIG REWRITE");
+    std::fs::write(&file, options("third")).unwrap();
+    program.signal(Signal::HUP);
+    program.wait_for_line("configuration reload failed; nothing was changed");
+    let emptied = run_cli(&["--config", utf8(&file), "--password", ""]);
+    assert_contains(&error_line(&emptied), &["would remove"]);
+}
+
 /// A named pipe stands for a file on a disk that hangs.
 #[test]
 fn config_rewrite_blocks_no_core() {

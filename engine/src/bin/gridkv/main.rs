@@ -166,9 +166,14 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
         })?;
         config.file = std::path::absolute(&file).ok();
     }
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    config.set_from_environment(variables).map_err(|error| error.to_string())?;
+    let (had_password, mut variables) = (!config.password.is_empty(), Vec::new());
+    for (name, value) in std::env::vars_os() {
+        if let Some(name) = name.to_str().filter(|it| it.starts_with("GRIDKV_")) {
+            let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
+            variables.push((name.to_owned(), value));
+        }
+    }
+    config.set_from_environment(variables.into_iter()).map_err(|error| error.to_string())?;
     for option in OPTIONS {
         if let Some(text) = matches.get_one::<String>(option.name) {
             let flag = flag_name(option);
@@ -179,6 +184,9 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
             config.set_from(option.name, text, &flag).map_err(|error| error.to_string())?;
             config.overridden.insert(option.name);
         }
+    }
+    if had_password && config.password.is_empty() {
+        return Err("an empty flag or variable would remove the file's password".to_owned());
     }
     Ok(config)
 }

@@ -260,6 +260,23 @@ impl Users {
         self.files.read(None).map(drop)
     }
 
+    /// Fails if the configured file would keep `password` from taking effect. It waits for the disk.
+    pub(crate) fn check_password(&self, password: &str) -> Result<(), String> {
+        let Some(file) = self.files.configured.as_ref().filter(|_| !password.is_empty()) else {
+            return Ok(());
+        };
+        let users = read_acl_file(file)?;
+        match users.get(DEFAULT_USER) {
+            Some(user) if user.is_enabled && !user.verify_password(password.as_bytes()) => {
+                Err(format!(
+                    "{} gives the default user another password; change it there, or use ACL SAVE",
+                    file.display()
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Writes all users to the ACL file. It waits for the disk, so it must not run on a core.
     pub(crate) fn save(&self) -> Result<(), String> {
         let mut file_text = self.file_text.lock().unwrap_or_else(PoisonError::into_inner);
@@ -267,8 +284,9 @@ impl Users {
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
         let text: String = lines.collect();
-        // Keep the permissions of the old file, because it contains password digests.
-        replace(file, ".new", Access::Inherited, text.as_bytes())
+        // Keep a symbolic link, and the permissions of the old file, because it contains password digests.
+        let target = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+        replace(&target, ".new", Access::Inherited, text.as_bytes())
             .map_err(|error| format!("cannot write {}: {}", file.display(), error.source))?;
         *file_text = Some(text);
         // Otherwise a restored user that has been deleted would return at the next start.
