@@ -34,7 +34,7 @@ use crate::runtime::data::random_secret;
 pub(super) const IN_DATABASE: Error =
     Error::InvalidArgument("a numbered database has no keyspaces");
 
-const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
+pub(super) const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
 const KEY_PREFIX: &str = "gridkv:keyspace:";
 /// Stands for a keyspace that does not exist. No call creates a key with it.
 const UNUSED_PREFIX: &[u8] = b"gridkv:keyspace:----------------:";
@@ -179,7 +179,7 @@ impl Handle {
         if has_own_durability(call) {
             // Another call may have just created the keyspace with weaker durability than this
             // write requires.
-            self.sync().await?;
+            self.sync_logs().await?;
         }
         Ok(call.with_prefix(&prefix))
     }
@@ -259,7 +259,7 @@ impl Handle {
             attempt(current.value).unwrap_or_else(|error: Error| (Update::Keep, Err(error)))
         };
         let result = self.update_with(CATALOG_KEY, update).await??;
-        self.sync().await.map(|()| result)
+        self.sync_logs().await.map(|_| result)
     }
 
     /// Starts a sweep, or makes the running sweep run again.
@@ -310,13 +310,13 @@ impl Handle {
                     continue;
                 }
                 // Make the drop durable before deleting keys, so that a crash cannot undo it.
-                self.sync().await?;
+                self.sync_logs().await?;
                 let batch = self.batch();
                 batch_keys.iter().for_each(|key| _ = batch.delete(key));
                 batch.run().await.check()?;
             }
             // Make the deletions durable before the catalog records the sweep as done.
-            self.sync().await?;
+            self.sync_logs().await?;
             let record_sweep = move |catalog: &mut Catalog| {
                 catalog.unswept_count = catalog.unswept_count.saturating_sub(due_count);
                 Ok(())

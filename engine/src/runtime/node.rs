@@ -9,6 +9,7 @@ use event_listener::Event;
 use gridkv_cluster::WallTime;
 use gridkv_core::account::LongScripts;
 use gridkv_core::account::working_memory::WorkingMemory;
+use gridkv_core::commands::embedded::transaction::interactive::WastedLocks;
 use gridkv_core::shard::Layout;
 use gridkv_core::shard::sequencer::Sequencer;
 use gridkv_net::ring::Config as RingConfig;
@@ -66,8 +67,7 @@ pub(crate) struct Node {
     pub(crate) interactive_job_count: AtomicUsize,
     /// The number of unfinished embedded transactions that have lost their locks while the application was running.
     pub(crate) overrun_transaction_count: AtomicUsize,
-    /// See [`Patience::wasted_nanos`](gridkv_core::commands::embedded::transaction::interactive::Patience).
-    pub(crate) wasted_patience_nanos: Arc<AtomicU64>,
+    pub(crate) wasted_locks: Arc<WastedLocks>,
     pub(crate) failed_writes: Arc<FailedWrites>,
     /// True if a core has closed a log that could not make all of its writes durable.
     pub(crate) has_unsynced_writes: AtomicBool,

@@ -141,6 +141,9 @@ fn sync_reports_errors_of_dropped_tickets() {
     let store = node.blocking();
     store.set("key", "text").unwrap();
     drop(store.enqueued().increment("key", 1));
+    // The creation of a keyspace syncs too.
+    let table = gridkv::Table::<String, String>::in_keyspace("new");
+    assert_eq!(table.set(&store, "key", "value"), Ok(()));
     assert_eq!(store.sync(), Err(Error::NotAnInteger));
     assert_eq!(block_on(store.enqueued().increment("key", 1).unwrap()), Err(Error::NotAnInteger));
     assert_eq!(store.sync(), Ok(()), "each error is reported once");

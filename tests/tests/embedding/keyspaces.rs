@@ -163,3 +163,31 @@ fn drop_on_one_node_holds_on_another() {
     });
     wait_for("its key is freed", || store.stats().unwrap().key_count == 1);
 }
+
+/// With this option, a transaction locks the slot of the catalog.
+#[test]
+#[ignore = "slow"]
+fn transaction_does_not_wait_for_its_catalog() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = Engine::builder().storage("memory").data(directory.path());
+    let builder = builder.set("database_0", "single").unwrap();
+    let address = gridkv_net::free_address([127, 0, 0, 1].into()).unwrap();
+    let engine = builder.cluster(address).open().unwrap();
+    let store = engine.handle().blocking().with_timeout(gridkv_tests::DEADLINE);
+    store.wait(engine.handle().wait_ready()).unwrap();
+    let tables = ["first", "second"].map(Table::<String, u64>::in_keyspace);
+    wait_for("the node takes writes", || tables[0].set(&store, "{a}", 0).is_ok());
+    // It has enough calls to take locks, and uses the second keyspace only then.
+    let work = async |tx: gridkv::Transaction| {
+        for table in tables.iter().flat_map(|it| [it; 20]) {
+            table.set(&tx, "{a}", table.get(&tx, "{a}").await?.unwrap_or(0) + 1).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..5).for_each(|_| assert_eq!(store.transaction(work), Ok(()))));
+        }
+    });
+    assert_eq!(tables.each_ref().map(|it| it.get(&store, "{a}")), [Ok(Some(400)), Ok(Some(400))]);
+}

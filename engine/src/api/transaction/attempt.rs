@@ -32,6 +32,7 @@ use gridkv_core::exec::job::Access;
 use gridkv_storage::Record;
 
 use crate::api::handle::Handle;
+use crate::api::keyspaces::CATALOG_KEY;
 use crate::api::operations::reply::Request;
 use crate::clock::wall_time;
 use crate::runtime::mailbox::Message;
@@ -93,7 +94,7 @@ pub(super) struct Attempt {
     has_only_probe: bool,
     /// Set once an earlier attempt has lost its locks.
     overrun: Option<Overrun>,
-    /// The names of the keyspaces that it has used, with their prefixes.
+    /// The names of the keyspaces that it or an earlier attempt has used, with their prefixes.
     keyspaces: Vec<(Arc<str>, Vec<u8>)>,
 }
 
@@ -184,10 +185,10 @@ impl Attempt {
 
     /// Returns the attempt that follows this one, which has met a conflict.
     ///
-    /// `own_time` is its duration without the waits for the store, and without the time for which jobs have held
-    /// locks in vain. Otherwise deadlocked transactions would multiply each other's patience, also through a lock
-    /// of the application.
-    pub(super) fn next(&mut self, own_time: Duration) -> Result<Self, Error> {
+    /// `time` is its duration without the waits for the store. The time for which jobs have held the locks of its
+    /// keys in vain, after the first `wasted_count` of the node, does not count either. Otherwise deadlocked
+    /// transactions would multiply each other's patience through a lock of the application.
+    pub(super) fn next(&mut self, time: Duration, wasted_count: u64) -> Result<Self, Error> {
         self.release_locks();
         let is_overrun = self.has_lost_locks && self.patience.is_some_and(|it| it >= LONG_PATIENCE);
         let overrun_count = self.overrun_count + u8::from(is_overrun);
@@ -196,13 +197,15 @@ impl Attempt {
         }
         let patience =
             self.patience.unwrap_or_default().saturating_mul(1 + u32::from(self.has_lost_locks));
-        let patience = patience.max(own_time.saturating_mul(2));
         if let Some(call) = self.unfinished.take() {
             self.push(Arc::new(LoggedCall { call, expected: Expected::Success }));
         }
         // An attempt that has ended early must not make the next one forget the later keys.
         let mut previous = std::mem::take(&mut self.log);
         previous.extend(self.previous.drain(..).skip(previous.len()));
+        let calls = previous.iter().map(|it| &it.call);
+        let wasted = self.handle.node().wasted_locks.time_since(wasted_count, calls);
+        let patience = patience.max(time.saturating_sub(wasted).saturating_mul(2));
         let overrun = self.overrun.take();
         Ok(Self {
             overrun_count,
@@ -213,6 +216,7 @@ impl Attempt {
             direct_reads: None,
             patience: Some(patience.max(PATIENCE_MIN)),
             previous,
+            keyspaces: std::mem::take(&mut self.keyspaces),
             ..Self::new(self.handle.clone())
         })
     }
@@ -223,6 +227,7 @@ impl Attempt {
             let probe = Call::new(StringRead::Exists, first.call.key()).made_at(wall_time());
             let core = self.handle.node().layout.core_of(self.handle.token_of(probe.key()));
             // An error that lasts is reported by the first call of the application.
+            let _ = self.has_dropped_keyspace().await;
             let _ = self.dispatch(core, Action::Call(probe)).await;
             self.has_only_probe = true;
         }
@@ -248,6 +253,9 @@ impl Attempt {
         let prefix = match self.keyspaces.iter().find(|it| it.0 == name) {
             Some((_, prefix)) => prefix.clone(),
             None => {
+                if self.locks_catalog() {
+                    self.release_locks();
+                }
                 let prefix = self.handle.keyspace_prefix(&name, Effect::Produce).await?;
                 self.keyspaces.push((Arc::clone(&name), prefix.clone()));
                 prefix
@@ -262,6 +270,10 @@ impl Attempt {
         if call.operation().is_deferrable() {
             return self.run_call(call).await;
         }
+        // Once this call has taken the locks, the catalog cannot be read.
+        if self.is_beside_catalog(&call) && self.has_dropped_keyspace().await? {
+            return Ok(Err(Conflict));
+        }
         let unchecked = Unchecked { len: self.log.len(), attempt: self };
         let result = unchecked.attempt.run_call(call).await;
         let is_outdated = unchecked.attempt.has_dropped_keyspace().await?;
@@ -269,13 +281,30 @@ impl Attempt {
         if is_outdated { Ok(Err(Conflict)) } else { result }
     }
 
+    /// Forgets the keyspaces if one of them has been dropped.
     async fn has_dropped_keyspace(&mut self) -> Result<bool, Error> {
+        if !self.uses_keyspaces() || self.locks_catalog() {
+            return Ok(false);
+        }
         for (name, prefix) in &self.keyspaces {
             if self.handle.keyspace_prefix(name, Effect::Consume).await? != *prefix {
+                self.keyspaces.clear();
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Returns true if the locks of a call include the catalog. In a cluster, they cover its slot.
+    fn is_beside_catalog(&self, call: &Call) -> bool {
+        let slot_of = |key| self.handle.token_of(key).slot();
+        self.handle.is_replicated() && slot_of(call.key()) == slot_of(CATALOG_KEY.as_bytes())
+    }
+
+    /// Returns true if the catalog can neither change nor be read, because of this attempt's locks.
+    fn locks_catalog(&mut self) -> bool {
+        self.job.as_mut().is_some_and(|it| !it.connection().has_ended())
+            && self.log.first().is_some_and(|it| self.is_beside_catalog(&it.call))
     }
 
     /// Returns true if a call may need more than [`Attempt::run_at_once`] to be valid.
@@ -494,8 +523,8 @@ impl Attempt {
                 }
                 None => {
                     let start = (self.log.clone(), action.clone());
-                    let wasted_nanos = Arc::clone(&self.handle.node().wasted_patience_nanos);
-                    let patience = Patience { limit: patience, wasted_nanos };
+                    let wasted = Arc::clone(&self.handle.node().wasted_locks);
+                    let patience = Patience { limit: patience, wasted };
                     let (job, connection, answer) =
                         Connection::open(start, &self.previous, patience, self.placement());
                     let open = OpenJob::new(&self.handle, connection);

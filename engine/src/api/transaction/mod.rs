@@ -6,7 +6,6 @@ mod calls;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -156,8 +155,8 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
     handle.await_enqueued().await?;
     let mut calls = Calls::new(Attempt::new(handle.clone()));
     loop {
-        let wasted_nanos = || handle.node().wasted_patience_nanos.load(Ordering::SeqCst);
-        let (guard, started_at, wasted_before) = (EndOnDrop(calls), Instant::now(), wasted_nanos());
+        let wasted_count = handle.node().wasted_locks.count();
+        let (guard, started_at) = (EndOnDrop(calls), Instant::now());
         let (current, mut waited) = (&guard.0, Duration::ZERO);
         let result = {
             let mut future = pin!(work(Transaction { prefix, calls: Arc::clone(current) }));
@@ -172,8 +171,7 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
             };
             poll_fn(poll).await
         };
-        let wasted = Duration::from_nanos(wasted_nanos().wrapping_sub(wasted_before));
-        let own_time = started_at.elapsed().saturating_sub(waited + wasted);
+        let time = started_at.elapsed().saturating_sub(waited);
         current.end();
         let mut attempt = current.attempt.lock().await;
         if let Some(result) = result.filter(|_| !current.has_conflict()) {
@@ -183,7 +181,7 @@ pub(super) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
                 (_, result) => return result,
             }
         }
-        let mut next = attempt.next(own_time)?;
+        let mut next = attempt.next(time, wasted_count)?;
         Box::pin(next.lock_early()).await;
         calls = Calls::new(next);
     }

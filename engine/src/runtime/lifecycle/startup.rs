@@ -190,7 +190,7 @@ impl CoreThreads {
             run_id: run_id(),
             interactive_job_count: Default::default(),
             overrun_transaction_count: Default::default(),
-            wasted_patience_nanos: Arc::default(),
+            wasted_locks: Arc::default(),
             failed_writes: Arc::default(),
             has_unsynced_writes: false.into(),
             long_scripts: Arc::default(),

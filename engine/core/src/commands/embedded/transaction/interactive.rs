@@ -9,17 +9,19 @@
 //! caller starts another one. A slow or blocked caller therefore delays others only that long, and
 //! cannot deadlock with them.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use gridkv_cluster::Token;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Action, DONE, Ending, Expected, Log, LoggedCall, Placement, Replay, Verdict, atomically, calls,
     in_scope,
 };
-use crate::commands::embedded::Output;
+use crate::commands::embedded::{Call, Output};
 use crate::error::{Error, Result};
 use crate::exec::job::{Job, JobResult, ReplicationHooks, retryable_with_key};
 use crate::shard::View;
@@ -28,6 +30,9 @@ use crate::shard::View;
 const PATIENCE_PER_CALL: Duration = Duration::from_micros(10);
 /// Results are not kept once the calls of a job have returned this many bytes.
 const RESULT_BYTES_MAX: usize = 64 << 20;
+/// The limits of [`WastedLocks`].
+const WASTED_JOB_COUNT_MAX: usize = 256;
+const WASTED_KEY_COUNT_MAX: usize = 64;
 
 /// The result of a call, and its entry for the caller's log.
 pub type Answer = (Result<Output, Error>, Arc<LoggedCall>);
@@ -45,13 +50,51 @@ struct Request {
 pub struct Patience {
     /// The time for each call.
     pub limit: Duration,
-    /// The total time for which the jobs that share this counter have held their locks in vain, in nanoseconds.
-    pub wasted_nanos: Arc<AtomicU64>,
+    /// Where the job records that it has waited in vain.
+    pub wasted: Arc<WastedLocks>,
+}
+
+/// The times for which the latest jobs have held their locks in vain.
+#[derive(Debug, Default)]
+pub struct WastedLocks {
+    count: AtomicU64,
+    /// The number of each job, the hashes of its first keys, and its time.
+    latest: Mutex<VecDeque<(u64, BTreeSet<u64>, Duration)>>,
+}
+
+fn hash_keys<'a>(calls: impl Iterator<Item = &'a Call>) -> BTreeSet<u64> {
+    calls.flat_map(Call::keys).take(WASTED_KEY_COUNT_MAX).map(xxh3_64).collect()
+}
+
+impl WastedLocks {
+    /// Returns the number of such jobs so far.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    /// Returns the total time of the jobs that have followed the first `count`, and had a key of `calls`. It may be
+    /// too low, because only the latest 256 jobs and the first 64 keys of each side are compared.
+    pub fn time_since<'a>(&self, count: u64, calls: impl Iterator<Item = &'a Call>) -> Duration {
+        if self.count() == count {
+            return Duration::ZERO;
+        }
+        let keys = hash_keys(calls);
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.iter().filter(|it| it.0 >= count && !it.1.is_disjoint(&keys)).map(|it| it.2).sum()
+    }
+
+    fn record(&self, log: &Log, time: Duration) {
+        let keys = hash_keys(log.iter().map(|it| &it.call));
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.truncate(WASTED_JOB_COUNT_MAX - 1);
+        latest.push_front((self.count.fetch_add(1, Ordering::SeqCst), keys, time));
+    }
 }
 
 impl From<Duration> for Patience {
     fn from(limit: Duration) -> Self {
-        Self { limit, wasted_nanos: Arc::default() }
+        Self { limit, wasted: Arc::default() }
     }
 }
 
@@ -196,12 +239,28 @@ impl Interactive {
                     view.wait_for_caller()?;
                 }
                 Err(mpsc::TryRecvError::Empty) => {
-                    let nanos = u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX);
-                    self.patience.wasted_nanos.fetch_add(nanos, Ordering::SeqCst);
+                    self.patience.wasted.record(&self.log, patience);
                     return Ok(None);
                 }
                 Err(mpsc::TryRecvError::Disconnected) => return Ok(None),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::embedded::strings::StringRead;
+
+    #[test]
+    fn only_later_jobs_on_the_same_keys_count() {
+        let (wasted, call) =
+            (WastedLocks::default(), |key: &[u8]| Call::new(StringRead::Exists, key));
+        for (key, seconds) in [(b"own", 1), (b"own", 2), (b"far", 4), (b"own", 8)] {
+            let logged = LoggedCall { call: call(key), expected: Expected::Success };
+            wasted.record(&vec![Arc::new(logged)], Duration::from_secs(seconds));
+        }
+        assert_eq!(wasted.time_since(1, [call(b"own")].iter()), Duration::from_secs(10));
     }
 }
