@@ -148,6 +148,21 @@ fn second_full_member_cannot_drain() {
     cluster.admin(1, &drain).assert_failure("without a quorum");
 }
 
+/// The others would need several minutes to fetch the values.
+#[test]
+#[ignore = "slow"]
+fn last_complete_replica_cannot_drain() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--repair-bandwidth 64KiB"));
+    let (mut client, value) = (cluster.members[0].connect_at("all"), "v".repeat(100_000));
+    (0..400).for_each(|key| client.call_ok(&["SET", &key.to_string(), &value]));
+    cluster.kill_and_detect(&[1, 2]);
+    cluster.start_all();
+    wait_for("the others are back", || {
+        !cluster.admin(0, &["status"]).stdout.contains("unreachable")
+    });
+    cluster.admin(0, &["drain", "--wait", "0s"]).assert_failure("without a quorum");
+}
+
 #[test]
 #[ignore = "slow"]
 fn database_scan_needs_only_its_slot() {

@@ -86,6 +86,12 @@ pub fn persisted_topology(durable: &[u8]) -> Option<Topology> {
     DurableState::decode(durable).ok()?.current
 }
 
+/// Returns true if a member can start with this persisted state.
+#[must_use]
+pub fn is_durable_state(durable: &[u8]) -> bool {
+    DurableState::decode(durable).is_ok()
+}
+
 /// Returns the persisted state of a node that has learned this topology and has not voted since.
 #[must_use]
 pub fn encode_durable_state(topology: &Topology) -> Vec<u8> {

@@ -84,7 +84,7 @@ use super::{
 use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
-pub use self::acceptor::{Ballot, encode_durable_state, persisted_topology};
+pub use self::acceptor::{Ballot, encode_durable_state, is_durable_state, persisted_topology};
 pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};
 pub use self::request::{Request, Response};
 

@@ -129,6 +129,12 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
     // Full members still serve reads and deletions.
     let is_working = |node| staying(node).is_some_and(|it| !is_broken(it));
     let mut count = lost_count(&is_reliable).max(lost_count(&is_working));
+    // Recovering members may need this node's data, even for slots that are unavailable already.
+    let is_complete = |node| is_working(node) && !reports[&node].has(Report::RECOVERING);
+    if is_complete(local) {
+        let after = leaders.unavailable_count(quorums, |node| node != local && is_complete(node));
+        count = count.max(after - leaders.unavailable_count(quorums, is_working));
+    }
     // Of two members that cannot work together, only one counts towards a quorum.
     let mut cut_off = BTreeSet::new();
     for (node, report) in reports.iter().filter(|(node, _)| **node != local && is_working(**node)) {
@@ -160,7 +166,7 @@ pub(crate) fn is_broken(report: &Report) -> bool {
 }
 
 /// Returns the problems of one core, the most severe first.
-fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 9] {
     let stalls = host.state().core.stalls();
     let is_stalled = stalls.oldest.is_some() || stalls.timing_out_for.is_some();
     let shards = &host.state().core.shards;
@@ -168,12 +174,13 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
     let is_catching_up = host.replication().is_some_and(Replication::is_behind);
     let now = host.state().time();
     let has_wrong_clock = host.replication().is_some_and(|it| it.has_clock_fault(now));
+    let is_recovering = host.replication().is_some_and(Replication::is_recovering);
     let is_unreliable = has_failed
         || has_wrong_clock
         || is_catching_up
         || warning.is_some()
         || shards.iter().any(|shard| shard.disk_wait() >= DISK_WAIT_MAX)
-        || host.replication().is_some_and(Replication::is_recovering);
+        || is_recovering;
     [
         has_failed.then_some(Report::LOG_FAILED),
         shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
@@ -181,6 +188,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 8] {
         warning,
         is_catching_up.then_some("it is catching up"),
         is_unreliable.then_some(Report::UNRELIABLE),
+        is_recovering.then_some(Report::RECOVERING),
         shards.iter().any(Shard::is_damaged).then_some(Report::DAMAGED),
         is_stalled.then_some("its requests make no progress; see its status"),
     ]

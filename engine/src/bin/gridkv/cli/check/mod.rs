@@ -16,7 +16,7 @@ use clap::{ArgMatches, Command};
 use gridkv_cluster::Mutation;
 use gridkv_cluster::catalog::Catalog;
 use gridkv_cluster::model::token::database::KeyLabel;
-use gridkv_cluster::topology::consensus::persisted_topology;
+use gridkv_cluster::topology::consensus::{is_durable_state, persisted_topology};
 use gridkv_storage::directory::{Directory, SnapshotFiles, TOPOLOGY};
 use gridkv_storage::file::{
     Collections as _, Damage, DamagedPart, ShardReport, check_shard, is_file_backend,
@@ -113,6 +113,9 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
 /// Reads the secret from which a cluster derives its tokens. A standalone node has none.
 fn read_token_secret(topology_file: &Path) -> Result<Option<[u8; 16]>, String> {
     match std::fs::read(topology_file) {
+        Ok(persisted) if !is_durable_state(&persisted) => {
+            Err(format!("{} is damaged", topology_file.display()))
+        }
         Ok(persisted) => Ok(persisted_topology(&persisted).map(|it| it.token_secret)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(format!("cannot read {}: {error}", topology_file.display())),
