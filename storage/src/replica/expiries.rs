@@ -5,7 +5,7 @@
 //! together cover each expiry once.
 
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, Token, Version, WallTime};
+use gridkv_cluster::{Mutation, Token, WallTime};
 
 use crate::backend::{Lookup, Storage};
 
@@ -14,26 +14,23 @@ pub trait ExpiryObserver {
     /// Returns false if no reports are needed at the moment, which saves a lookup for each write.
     fn is_active(&self) -> bool;
 
-    /// Reports that the value of `key` with this version, which had expired at `expired_at`, has been replaced.
-    fn on_replaced(&self, token: Token, key: &[u8], version: Version, expired_at: WallTime);
+    /// Reports that the value of `key`, which had expired at `expired_at`, has been replaced.
+    fn on_replaced(&self, token: Token, key: &[u8], expired_at: WallTime);
 }
 
-/// Returns the version and the expiry of the stored value if it had expired when `mutation` was written. The time
+/// Returns the expiry of the stored value if it had expired when `mutation` was written. The time
 /// of that write decides, because one that extends an expiry in time may reach a replica after it.
 #[cold]
 pub(super) fn replaced_expiry(
     store: &dyn Storage,
     token: Token,
     mutation: &Mutation<'_>,
-) -> Option<(Version, WallTime)> {
-    let (version, expires_at) = match store.peek(token, mutation.key, WallTime::EPOCH) {
-        Lookup::Found(record) => (record.version, record.expires_at?),
-        Lookup::OnDisk => {
-            let version = store.version_on_disk(token, mutation.key).unwrap_or(Version::ZERO);
-            (version, store.expiry_on_disk(token, mutation.key)??)
-        }
+) -> Option<WallTime> {
+    let expires_at = match store.peek(token, mutation.key, WallTime::EPOCH) {
+        Lookup::Found(record) => record.expires_at?,
+        Lookup::OnDisk => store.expiry_on_disk(token, mutation.key)??,
         Lookup::Absent | Lookup::Unknown => return None,
     };
     let has_expired = expires_at <= mutation.version.timestamp.wall();
-    (has_expired && !is_hidden(mutation.key)).then_some((version, expires_at))
+    (has_expired && !is_hidden(mutation.key)).then_some(expires_at)
 }

@@ -83,8 +83,8 @@ impl ChangeConsumers {
             let result = self.lease.write(store, once(mutation), 0, apply);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
             if has_won {
-                if let Some((observer, (version, expired_at))) = expiry_observer.zip(replaced) {
-                    observer.on_replaced(token, mutation.key, version, expired_at);
+                if let Some((observer, expired_at)) = expiry_observer.zip(replaced) {
+                    observer.on_replaced(token, mutation.key, expired_at);
                 }
                 on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);
                 self.change_count += u64::from(!is_hidden(mutation.key));

@@ -163,3 +163,33 @@ fn outdated_replica_reports_no_renewed_key() {
         Ok(())
     });
 }
+
+/// The writer is frozen while the other members renew some of its keys, and delete others.
+#[test]
+#[ignore = "slow"]
+fn returning_replica_invents_no_expiry() {
+    retry_on_stall(|| {
+        let mut cluster = start(3, Spec::memory().with("--cores 1"));
+        let mut subscribers = [subscribe(cluster.members[1].connect())];
+        let mut writer = cluster.members[0].connect_at("all");
+        let mut other = cluster.members[1].connect();
+        let [renewed, deleted, expired] = ["renewed", "deleted", "expired"].map(keys);
+        let mut pace = Pace::new(Duration::from_millis(2_990));
+        let all = [&renewed, &deleted, &expired].into_iter().flatten();
+        writer.pipeline(all.map(|key| format!("SET {key} v PX 3000")));
+        cluster.members[0].pause();
+        // It receives these first, and the later writes only after it has collected the values.
+        other.pipeline((0..2_000).map(|key| format!("SET {key} {}", "v".repeat(2_000))));
+        let renew = |other: &mut Client| {
+            other.pipeline(renewed.iter().map(|key| format!("SET {key} v EX 600")));
+        };
+        renew(&mut other);
+        other.pipeline(deleted.iter().map(|key| format!("DEL {key}")));
+        pace.check()?;
+        assert_events(&mut subscribers, &expired);
+        renew(&mut other);
+        cluster.members[0].resume();
+        assert_no_other_events(&mut writer, &mut subscribers);
+        Ok(())
+    });
+}

@@ -112,6 +112,24 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
     cluster.members[2].resume();
 }
 
+/// The client cannot tell whether the first invalidation is for a write before its read, or after it.
+#[test]
+fn redirected_keys_stay_tracked() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut cache, mut target, mut writer] = [0, 0, 1].map(|node| cluster.members[node].connect());
+    let id = target.cmd_text("CLIENT ID");
+    target.cmd("SUBSCRIBE __redis__:invalidate");
+    cache.cmd_ok(&format!("CLIENT TRACKING ON REDIRECT {id}"));
+    // All keys are invalidated until the other members know of the tracking.
+    wait_for("an invalidation names the key", || {
+        cache.cmd("GET key");
+        writer.cmd_ok("SET key first");
+        target.reply_text().ends_with("key")
+    });
+    writer.cmd_ok("SET key second");
+    assert!(target.reply_text().starts_with("message __redis__:invalidate"));
+}
+
 #[test]
 #[ignore = "slow"]
 fn keyspace_events_reach_another_node_once() {

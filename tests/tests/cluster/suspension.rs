@@ -69,3 +69,17 @@ fn reads_of_a_cold_value_share_their_memory() {
         }
     }
 }
+
+/// The keys expire together while the script reads one after the other.
+#[test]
+#[ignore = "slow"]
+fn slow_script_sees_one_time_for_expiry() {
+    let mut cluster = start();
+    let client = &mut in_database(&mut cluster)[0];
+    client.allow_long_requests();
+    let set = "for key = 1, 100 do redis.call('SET', key, 'v', 'PX', 300) end";
+    client.call(&["EVAL", set, "0"]);
+    let count = "local count = 0 for key = 1, 100 do for _ = 1, 1e6 do end \
+                 count = count + redis.call('EXISTS', key) end return count % 100";
+    assert_eq!(client.call(&["EVAL", count, "0"]), Value::Integer(0));
+}

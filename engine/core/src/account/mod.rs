@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use gridkv_cluster::WallTime;
+
 pub(crate) use self::resource::Resource;
 use self::working_memory::{MemoryUse, WorkingLimits, WorkingMemory};
 use crate::clock::Clock;
@@ -155,6 +157,8 @@ struct CoreShared {
     long_scripts: RefCell<Arc<LongScripts>>,
     working_memory: RefCell<Arc<WorkingMemory>>,
     ended_task_count: Cell<u64>,
+    /// The number of tasks that have started at each time.
+    task_times: RefCell<BTreeMap<WallTime, usize>>,
     task_step_count: Cell<u64>,
 }
 
@@ -171,6 +175,7 @@ impl WorkBudget {
             long_scripts: RefCell::default(),
             working_memory: RefCell::default(),
             ended_task_count: Cell::new(0),
+            task_times: RefCell::default(),
             task_step_count: Cell::new(0),
         };
         Self { spent: Account::default(), clock, shared: Rc::new(shared) }
@@ -189,6 +194,25 @@ impl WorkBudget {
     /// Returns the working memory of the node. The driver sets it before the first request.
     pub fn working_memory(&self) -> &RefCell<Arc<WorkingMemory>> {
         &self.shared.working_memory
+    }
+
+    /// Records that a task judges expiry by `now`, until [`Self::on_task_dropped`].
+    pub(crate) fn on_task_started(&self, now: WallTime) {
+        *self.shared.task_times.borrow_mut().entry(now).or_default() += 1;
+    }
+
+    pub(crate) fn on_task_dropped(&self, now: WallTime) {
+        let mut times = self.shared.task_times.borrow_mut();
+        let count = times.get_mut(&now).expect("the task has started");
+        *count -= 1;
+        if *count == 0 {
+            times.remove(&now);
+        }
+    }
+
+    /// Returns the earliest time by which a task of this core judges expiry.
+    pub(crate) fn earliest_task_time(&self) -> WallTime {
+        self.shared.task_times.borrow().keys().next().copied().unwrap_or(WallTime::MAX)
     }
 
     /// Records that a task has released its slot and its permit.

@@ -5,6 +5,8 @@
 //! reads in advance, or takes long, is repeated as a task. Its result is returned once its writes
 //! are durable.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
 
@@ -27,6 +29,28 @@ pub enum Access {
     Read,
     /// The job may write or delete the key, once.
     Write,
+}
+
+/// The results of the jobs that a core has started itself, in a list that its clones share. The lock is never
+/// contended, but a job must be `Send`.
+pub(crate) struct JobResults<T>(Arc<Mutex<Vec<T>>>);
+
+impl<T> JobResults<T> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T> Clone for JobResults<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Default for JobResults<T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
 }
 
 /// Work that runs on a core with access to its shards.

@@ -21,6 +21,8 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
+use gridkv_cluster::WallTime;
+
 use crate::account::working_memory::{Grant, OnShortage};
 use crate::account::{Resource, WorkBudget};
 use crate::coroutine::Coroutine;
@@ -60,11 +62,13 @@ pub(crate) struct Task<T> {
     slot: Option<Rc<()>>,
     permit: Option<Rc<()>>,
     budget: WorkBudget,
+    started_at: WallTime,
 }
 
 impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.link.is_cancelled.set(true);
+        self.budget.on_task_dropped(self.started_at);
         self.budget.on_task_ended();
     }
 }
@@ -91,8 +95,12 @@ impl<T: 'static> Task<T> {
         let no_stack = || Error::Limit("cannot allocate a stack for the request".into());
         // It waits for another node, whose tasks may wait for this one, so it must not hold them up.
         let is_counted = !matches!(isolation, Isolation::Remote(_));
+        let (coroutine, started_at) =
+            (Coroutine::new(run).ok_or_else(no_stack)?, view.now_for_expiry());
+        view.budget().on_task_started(started_at);
         Ok(Self {
-            coroutine: Coroutine::new(run).ok_or_else(no_stack)?,
+            coroutine,
+            started_at,
             link,
             recorded: RefCell::default(),
             work: 0,

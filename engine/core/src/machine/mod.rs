@@ -275,9 +275,11 @@ impl Core {
     }
 
     /// Scans about `budget` index slots, frees the expired records, and returns their number. A
-    /// replicated record must have expired by every node's clock.
+    /// replicated record must have expired by every node's clock, and before the running tasks started.
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
-        let cutoff = self.replication.as_ref().map_or(Some(now.wall), |it| it.expiry_horizon(now));
+        let cutoff = self.replication.as_ref().map_or(Some(now.wall), |replication| {
+            Some(replication.expiry_horizon(now)?.min(self.shards.budget().earliest_task_time()))
+        });
         cutoff.map_or(0, |cutoff| self.shards.collect_expired(budget, cutoff))
     }
 

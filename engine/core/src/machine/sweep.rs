@@ -14,14 +14,13 @@
 //! cluster, that write could replace a plain one which the leader has not seen.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Token};
 
 use super::Core;
 use crate::error::{Error, Result, Wait};
-use crate::exec::job::{Access, Job, LentWork};
+use crate::exec::job::{Access, Job, JobResults, LentWork};
 use crate::root::Id;
 use crate::shard::{Shard, Shards};
 use crate::types::btree::orphans::{
@@ -56,15 +55,8 @@ enum Next {
     AnotherString,
 }
 
-/// The results of finished steps. The lock is never contended, but a job must be `Send`.
-#[derive(Clone, Default)]
-struct Results(Arc<Mutex<Vec<Next>>>);
-
-impl Results {
-    fn lock(&self) -> MutexGuard<'_, Vec<Next>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+/// The results of finished steps.
+type Results = JobResults<Next>;
 
 #[derive(Default)]
 pub(super) struct Sweep {

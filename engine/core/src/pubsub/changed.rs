@@ -13,13 +13,13 @@ use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::pubsub::Entry;
-use gridkv_cluster::{Mutation, NodeId, Token, ValueType, Version, WallTime};
+use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 use gridkv_storage::replica::ExpiryObserver;
 use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 use super::events::Event;
-use super::expiries::{Expiry, ExpiryReporter, Recipients};
+use super::expiries::ExpiryReporter;
 use crate::root::{is_maintained, type_name};
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
@@ -89,17 +89,11 @@ pub struct ChangedKeys {
     pub(crate) writes: RefCell<Option<Vec<Write>>>,
     /// Encoded keyspace events of applied writes and removals.
     pub(crate) events: RefCell<Vec<u8>>,
-    /// The same for events that no other node of the cluster generates.
+    /// The same for the subscribers of all members: evictions, and votes for expiries.
     pub(crate) cluster_events: RefCell<Vec<u8>>,
     expiry_reporter: RefCell<ExpiryReporter>,
-    /// The expiries that this node reports to the cluster, once they have been confirmed.
-    pub(crate) expiries: RefCell<Vec<Expiry>>,
     /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
     pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
-}
-
-const fn expired(key: &[u8]) -> Event<'_> {
-    Event { class: b'x', name: b"expired", key }
 }
 
 impl ExpiryObserver for ChangedKeys {
@@ -108,8 +102,8 @@ impl ExpiryObserver for ChangedKeys {
         self.directory.wants_events()
     }
 
-    fn on_replaced(&self, token: Token, key: &[u8], version: Version, expired_at: WallTime) {
-        self.record_expiry(token, key, version.node, expired_at);
+    fn on_replaced(&self, token: Token, key: &[u8], expired_at: WallTime) {
+        self.record_expiry(token, key, expired_at);
     }
 }
 
@@ -205,23 +199,9 @@ impl ChangedKeys {
         self.awaited.borrow_mut().insert(key.map(<[u8]>::to_vec), name.unwrap_or("none"));
     }
 
-    fn record_expiry(&self, token: Token, key: &[u8], writer: NodeId, expired_at: WallTime) {
-        match self.expiry_reporter.borrow().recipients(token, writer, expired_at) {
-            Recipients::Nobody => {}
-            Recipients::Node => expired(key).encode(&mut self.events.borrow_mut()),
-            Recipients::Cluster => {
-                self.expiries.borrow_mut().push(Expiry {
-                    key: key.to_vec(),
-                    token,
-                    at: expired_at,
-                });
-            }
-        }
-    }
-
-    /// Sends the event of an expiry to all members.
-    pub(crate) fn on_expiry_confirmed(&self, key: &[u8]) {
-        expired(key).encode(&mut self.cluster_events.borrow_mut());
+    fn record_expiry(&self, token: Token, key: &[u8], expired_at: WallTime) {
+        let (mut node, mut cluster) = (self.events.borrow_mut(), self.cluster_events.borrow_mut());
+        self.expiry_reporter.borrow().report((token, key), expired_at, &mut node, &mut cluster);
     }
 
     #[cold]
@@ -229,12 +209,11 @@ impl ChangedKeys {
         self.record_for_waiters(event);
         match *event {
             StoreEvent::Applied(_, mutation) => self.on_write(mutation),
-            StoreEvent::Removed { token, key: Some(key), version, expires_at, cause, .. }
+            StoreEvent::Removed { token, key: Some(key), expires_at, cause, .. }
                 if self.directory.wants_events() =>
             {
                 if cause == RemovalCause::Expired {
-                    let expired_at = expires_at.unwrap_or(WallTime::MAX);
-                    self.record_expiry(token, key, version.node, expired_at);
+                    self.record_expiry(token, key, expires_at.unwrap_or(WallTime::MAX));
                 } else {
                     let event = Event { class: b'e', name: b"evicted", key };
                     event.encode(&mut self.events.borrow_mut());
@@ -310,7 +289,6 @@ impl ChangedKeys {
             || !self.awaited.borrow().is_empty()
             || !self.events.borrow().is_empty()
             || !self.cluster_events.borrow().is_empty()
-            || !self.expiries.borrow().is_empty()
             || self.timers.borrow().is_due(now)
     }
 

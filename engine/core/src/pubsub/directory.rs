@@ -28,7 +28,9 @@ use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
 use gridkv_cluster::{DatabaseZero, NodeId, Slot};
 use smallvec::SmallVec;
 
+use super::events::Event;
 use super::events::EventFlags;
+use super::expiries::{Tally, Vote};
 use super::waiters::{Interest, Ticket, Waiter, Waiters};
 use crate::glob;
 
@@ -281,9 +283,16 @@ pub struct Directory {
     has_unnamed_expiry: AtomicBool,
     /// Locked before `table`.
     waiters: Mutex<Waiters>,
+    tally: Mutex<Tally>,
 }
 
 impl Directory {
+    /// Counts a vote. Returns the payload of its event if that is due.
+    pub(super) fn count_vote(&self, vote: Vote<'_>) -> Option<Vec<u8>> {
+        let is_due = self.tally.lock().unwrap_or_else(PoisonError::into_inner).add(vote);
+        is_due.then(|| Event::expired(vote.key).payload())
+    }
+
     /// Creates a directory whose changes are consumed by an
     /// [`Announcer`](super::announcer::Announcer).
     pub fn for_cluster() -> Self {

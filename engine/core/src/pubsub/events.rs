@@ -85,9 +85,17 @@ impl<'a> Event<'a> {
     /// Stands for the events that a transaction had no room for. Its class is not a valid letter.
     pub(crate) const LOSS: Self = Self { class: b'!', name: b"", key: b"" };
 
+    pub(super) const fn expired(key: &'a [u8]) -> Self {
+        Self { class: b'x', name: b"expired", key }
+    }
+
+    pub(super) fn payload(self) -> Vec<u8> {
+        [&[self.class], self.name, b" ", self.key].concat()
+    }
+
     /// Appends the event to a batch of entries.
     pub(crate) fn encode(self, entries: &mut Vec<u8>) {
-        let payload = &[&[self.class], self.name, b" ", self.key].concat();
+        let payload = &self.payload();
         Entry::Message { kind: TopicKind::Events, channel: &[], payload }.encode(entries);
     }
 

@@ -23,6 +23,7 @@ use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
 use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT, Receivers};
+use super::expiries::Vote;
 use super::gaps::HEARTBEAT_INTERVAL;
 use super::generations::{Generation, Generations, Membership};
 use super::reserve::Reserve;
@@ -427,8 +428,7 @@ impl Router {
         }
     }
 
-    /// Sends the keyspace events that were not attached to a reply. In a cluster, one replica
-    /// reports the expiry or the eviction of a key to all members.
+    /// Sends the keyspace events that were not attached to a reply.
     pub(crate) fn send_events(&mut self) {
         let entries = self.changed_keys.events.take();
         self.on_peer_messages(&entries);
@@ -451,6 +451,16 @@ impl Router {
         payload: &[u8],
     ) -> Rc<Audience> {
         let audience = self.audience(kind, channel);
+        if kind == TopicKind::Events
+            && let Some(vote) = Vote::decode(payload)
+        {
+            if audience.count > 0
+                && let Some(event) = self.directory().count_vote(vote)
+            {
+                self.send_local(publisher, kind, channel, &event);
+            }
+            return audience;
+        }
         if kind == TopicKind::Key {
             self.wake_waiters(Some(channel), Some(payload));
         }

@@ -38,13 +38,13 @@
 mod barrier;
 mod client_order;
 mod commands;
+mod eviction;
 mod flow;
 mod flush;
 mod incoming;
 mod outgoing;
 pub mod readiness;
 mod reads;
-mod removal;
 mod replica_repair;
 mod replicas;
 mod request;
@@ -80,7 +80,6 @@ use self::client_order::ClientOrder;
 use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
 use self::reads::SpeculativeRead;
-use self::removal::{eviction, expiries};
 use self::slot_cleanup::SlotCleanup;
 use self::slots::{HostState, SlotRequest};
 use self::tombstone_gc::TombstoneGc;
@@ -146,7 +145,6 @@ pub struct Replication {
     unconnected: BTreeSet<NodeId>,
     flush: FlushProgress,
     evictor: eviction::Evictor,
-    confirmations: expiries::Confirmations,
     slot_cleanup: SlotCleanup,
     /// A report of backfills, and the positions up to which the logs must be durable before it is sent.
     unsynced_backfills: Option<(Vec<Backfill>, Vec<LogPosition>)>,
@@ -237,7 +235,6 @@ impl Replication {
             unconnected: BTreeSet::new(),
             flush: FlushProgress::default(),
             evictor: eviction::Evictor::default(),
-            confirmations: expiries::Confirmations::default(),
             slot_cleanup: SlotCleanup::default(),
             unsynced_backfills: None,
             tombstone_gc: TombstoneGc::default(),
@@ -335,7 +332,6 @@ impl Replication {
             self.watermarks.next_deadline(),
             self.flush.next_deadline(),
             self.evictor.next_deadline(),
-            self.confirmations.next_deadline(),
             self.slot_cleanup.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -403,7 +399,6 @@ impl Replication {
         self.advance_tombstone_gc(shards);
         self.report_synced_backfills(shards);
         self.advance_eviction(now, shards);
-        self.advance_expiries(now.at, shards);
         self.advance_watermarks(now, shards);
         self.drain(now, shards);
         has_started || has_expired || is_wait_over

@@ -1,4 +1,4 @@
-//! A shard's part in eviction from a cluster. See `replication/removal/eviction.rs`.
+//! A shard's part in eviction from a cluster. See `replication/eviction.rs`.
 
 use gridkv_cluster::model::token::hidden::page_bytes;
 use gridkv_cluster::{Mutation, Token, Version};

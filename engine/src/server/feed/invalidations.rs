@@ -160,12 +160,15 @@ impl Server {
             Entry::Flushed.encode(&mut flushed);
             &flushed
         });
-        let mut budget = KEY_LIST_BYTES_MAX;
+        let (mut budget, is_replicated) = (KEY_LIST_BYTES_MAX, state.is_replicated());
         state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
             let Some(session) = serving_session(&mut self.sessions, *connection) else {
                 return false;
             };
-            let awaits_read = session.awaits_tracked_read();
+            // In a cluster, the invalidation for a write can be sent after the reply to a read that has seen the
+            // write. With two connections, the client may still receive it first.
+            let may_overtake =
+                session.awaits_tracked_read() || (is_replicated && options.redirect.is_some());
             let (user, database) = (&session.client.user, session.client.database);
             // A broadcast may name keys that the client has never read, and may not read.
             let readable = keys.filter(|_| options.mode == Mode::Broadcast).map(|keys| {
@@ -190,7 +193,7 @@ impl Server {
                     state.base.routing.router.redirect(to.core, redirect);
                 }
             }
-            awaits_read
+            may_overtake
         });
     }
 

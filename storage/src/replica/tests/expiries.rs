@@ -14,7 +14,7 @@ impl ExpiryObserver for Reports {
         true
     }
 
-    fn on_replaced(&self, _: Token, _: &[u8], _: Version, expired_at: WallTime) {
+    fn on_replaced(&self, _: Token, _: &[u8], expired_at: WallTime) {
         self.0.borrow_mut().push(expired_at);
     }
 }

@@ -175,7 +175,26 @@ fn script_sees_one_time_for_expiry() {
     assert_eq!(pair.replies[102], ":1");
 }
 
-/// The same script stops the time for expiry. Each read begins after its key has expired.
+#[test]
+fn listings_see_one_time_for_expiry() {
+    let (mut pair, mut now) = (Pair::new(None), NOW.wall);
+    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it)));
+    pair.run_until_idle();
+    let source = "local\ts={}for\ti=1,20\tdo\ts[i]=#redis.call('keys','*')end;return\ts[1]-s[20]";
+    pair.exec(&[&format!("EVAL {source} 0")]);
+    for id in 0.. {
+        now = now + Duration::from_millis(1);
+        pair.cores[id % 2].shards.set_now(now);
+        pair.cores[id % 2].collect_expired(Now::new(NOW.at, now), 1_000);
+        pair.run_iteration(id % 2);
+        if !pair.replies[100].is_empty() {
+            break;
+        }
+    }
+    assert!(pair.replies[100].ends_with(":0"), "{}", pair.replies[100]);
+}
+
+/// A script that starts over stops the time for expiry. Each read begins after its key has expired.
 #[test]
 fn stopped_time_revives_no_key() {
     let (mut pair, mut now) = (Pair::new(None), NOW.wall);

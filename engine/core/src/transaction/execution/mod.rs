@@ -388,7 +388,17 @@ impl Execution {
         self.participant(core).wanted = wanted;
         copied?;
         if let Some(query) = self.query.as_mut().filter(|it| shards.owns(it.token)) {
-            (query.work)(shards.store(query.token))?;
+            let shard = shards.by_token(query.token);
+            let now = shard.now();
+            if self.stops_time {
+                shard.store().shard.set_now(self.now.max(now));
+            } else if query.frozen_through.is_some() && shard.stats().expiring_key_count > 0 {
+                // It is unknown which of the keys expire before the task ends.
+                self.next_expiry = WallTime::EPOCH;
+            }
+            let result = (query.work)(shard.store());
+            shard.store().shard.set_now(now);
+            result?;
             self.query = None;
         }
         self.participant(core).is_served = true;

@@ -21,10 +21,9 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now, Token};
 use rustc_hash::FxHashMap;
 
-use super::JobResults;
 use crate::error::{Error, Result};
 use crate::exec::equivalent::OwnedArgs;
-use crate::exec::job::{Access, Job};
+use crate::exec::job::{Access, Job, JobResults};
 use crate::replication::{QueuedRequest, Replication};
 use crate::resp::Value;
 use crate::shard::eviction::Victim;
@@ -50,7 +49,7 @@ type Results = JobResults<(Victim, bool)>;
 
 /// The evictions that one core has in flight.
 #[derive(Default)]
-pub(in crate::replication) struct Evictor {
+pub(super) struct Evictor {
     /// Their start times.
     tokens: FxHashMap<Token, Instant>,
     /// How many more than the minimum may be in flight.
@@ -64,7 +63,7 @@ pub(in crate::replication) struct Evictor {
 
 impl Evictor {
     #[inline]
-    pub(in crate::replication) fn next_deadline(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         if !self.tokens.is_empty() && !self.results.lock().is_empty() {
             return Some(Instant::ZERO);
         }
@@ -99,7 +98,7 @@ impl Evictor {
 
 impl Replication {
     /// Reports reads, and queues the evictions that are needed.
-    pub(in crate::replication) fn advance_eviction(&mut self, now: Now, shards: &mut Shards) {
+    pub(super) fn advance_eviction(&mut self, now: Now, shards: &mut Shards) {
         if !self.evictor.tokens.is_empty() {
             self.evictor.collect_results(now.at, shards);
         }
