@@ -63,7 +63,9 @@ impl ConfigOverrides {
 pub(crate) fn rewrite(node: &Node, file: &Path) -> Result<(), String> {
     let mut loaded =
         ApiState::of(node).loaded_config.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(password) = node.server().config_overrides.get("password") {
+    if let Some(password) = node.server().config_overrides.get("password")
+        && password != loaded.password
+    {
         node.server().users.check_password(&password)?;
     }
     for (name, value) in node.server().config_overrides.write(file)? {

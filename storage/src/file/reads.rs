@@ -435,6 +435,9 @@ impl<D: Disk> FileStorage<D> {
         if damage.has_bad_blocks && data.is_entire {
             // The block has become readable again.
             self.damaged_locations.remove(&location);
+            if damage.is_salvaged {
+                self.schedule_retry(location.file);
+            }
         }
         let mut loaded = LoadedRecord { data, location, segment, pin_count: 1 };
         match self.reads.loaded.get_mut(&key_id) {

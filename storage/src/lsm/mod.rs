@@ -70,6 +70,7 @@ use self::ledger::LOSS_KEY;
 use self::loads::Loads;
 use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
+use self::recovery::files::DirectoryWatch;
 pub use self::recovery::{LsmReport, check_lsm_shard};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
@@ -561,7 +562,10 @@ impl LsmStorage {
                     directory = %self.directory.display(), %error,
                     "an LSM write failed; the shard is now read-only"
                 );
-                self.mark_suspect();
+                if !matches!(&error, fjall::Error::Io(it) if it.kind() == DirectoryWatch::REPLACED)
+                {
+                    self.mark_suspect();
+                }
                 self.has_failed = true;
                 self.is_writing = false;
                 self.loads.wake_space_waiters();

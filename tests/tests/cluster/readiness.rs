@@ -1,7 +1,7 @@
 //! `/readyz` returns 200 if requests at `quorum` would be served, and the reason otherwise.
 
 use gridkv_tests::client::{bulk, items, numbered_keys, text};
-use gridkv_tests::cluster::{Cluster, Spec, free_address};
+use gridkv_tests::cluster::{Cluster, Member, Spec, alive_count, free_address};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, Shape, with};
 use gridkv_tests::server::{http_get, run_cli};
@@ -156,10 +156,11 @@ fn last_complete_replica_cannot_drain() {
     let (mut client, value) = (cluster.members[0].connect_at("all"), "v".repeat(100_000));
     (0..400).for_each(|key| client.call_ok(&["SET", &key.to_string(), &value]));
     cluster.kill_and_detect(&[1, 2]);
-    cluster.start_all();
-    wait_for("the others are back", || {
-        !cluster.admin(0, &["status"]).stdout.contains("unreachable")
-    });
+    cluster.members[1..].iter_mut().for_each(Member::start);
+    for member in &mut cluster.members[1..] {
+        member.wait_for_status("recovering", |status| status["state"] == "recovering");
+    }
+    cluster.members[0].wait_for_status("all members", |status| alive_count(status) == 3);
     cluster.admin(0, &["drain", "--wait", "0s"]).assert_failure("without a quorum");
 }
 

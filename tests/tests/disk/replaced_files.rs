@@ -445,7 +445,8 @@ fn moved_node_spares_its_successor() {
     for backend in ["file", "lsm"] {
         let (root, data) = temp_path("data");
         let mut moved = start(backend, &data);
-        write(&moved, backend, 1);
+        // This round starts no flush of `lsm`, which nothing could stop.
+        write(&moved, backend, LAST_ROUND);
         moved.pause();
         fs::rename(&data, root.path().join("moved")).unwrap();
         let mut successor = start(backend, &data);

@@ -13,8 +13,8 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, name_of};
+use gridkv_cluster::{Token, WallTime};
 
 use super::databases::anchor;
 use super::scan::{ScanCommand, StepRequest};
@@ -137,12 +137,15 @@ impl<'a> Listing<'a> {
     /// Scans about `budget` index slots of one shard.
     fn step(&mut self, from: Token, budget: usize) -> Result<ScanStep<Token>> {
         let (database, last) = (self.database, *self.tokens.end());
-        let (mut keys, next) = self.view.query(from, Some(last), move |view| {
-            let mut keys = Vec::new();
-            let next =
-                view.scan_database(database, from, budget, &mut |it| keys.push(it.key.to_vec()))?;
-            Ok((keys, next.filter(|it| *it <= last)))
+        let (mut keys, next, first_expiry) = self.view.query(from, Some(last), move |view| {
+            let (mut keys, mut first_expiry) = (Vec::new(), WallTime::MAX);
+            let next = view.scan_database(database, from, budget, &mut |it| {
+                keys.push(it.key.to_vec());
+                first_expiry = first_expiry.min(it.expires_at.unwrap_or(WallTime::MAX));
+            })?;
+            Ok((keys, next.filter(|it| *it <= last), first_expiry))
         })?;
+        self.view.on_listed(first_expiry);
         keys.retain(|key| !self.view.has_written(self.view.key(key)));
         let written = self.view.written_keys(from, next).into_iter();
         keys.extend(

@@ -287,10 +287,9 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Counts a vote. Returns the payload of its event if that is due.
+    /// Counts a vote. Returns the payload of the event that it causes, if any.
     pub(super) fn count_vote(&self, vote: Vote<'_>) -> Option<Vec<u8>> {
-        let is_due = self.tally.lock().unwrap_or_else(PoisonError::into_inner).add(vote);
-        is_due.then(|| Event::expired(vote.key).payload())
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner).add(vote).map(Event::payload)
     }
 
     /// Creates a directory whose changes are consumed by an

@@ -12,7 +12,7 @@
 //!
 //! The event is lost if too many replicas are down, or have not stored the value.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, OccupiedEntry};
 
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_EXPIRIES;
@@ -25,7 +25,7 @@ use super::{Entry, TopicKind};
 /// The class of a vote, which no event has.
 const VOTE_CLASS: u8 = b'?';
 /// The limits of a [`Tally`]: the number of its expiries, each of which takes about 40 bytes, and the time between them.
-const EXPIRY_COUNT_MAX: usize = 1 << 20;
+const EXPIRY_COUNT_MAX: usize = 4 << 20;
 const SPAN_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// The statement of one replica that a value has expired.
@@ -36,7 +36,7 @@ pub(super) struct Vote<'a> {
     replica_count: u8,
     live_count: u8,
     expired_at_ms: u64,
-    pub(super) key: &'a [u8],
+    key: &'a [u8],
 }
 
 impl<'a> Vote<'a> {
@@ -65,8 +65,8 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Counts a vote. Returns true if it completes a majority.
-    pub(super) fn add(&mut self, vote: Vote<'_>) -> bool {
+    /// Counts a vote. Returns its event if it completes a majority, and [`Event::LOSS`] if it displaces other votes.
+    pub(super) fn add<'a>(&mut self, vote: Vote<'a>) -> Option<Event<'a>> {
         let id = (vote.expired_at_ms, xxh3_64(vote.key));
         let before = self.voters.remove(&id).unwrap_or(0);
         let after = before | 1_u64.rotate_left(vote.voter.into());
@@ -74,16 +74,18 @@ impl Tally {
         if count < majority.max(vote.live_count.into()) {
             // Two for each new entry, so that outdated ones disappear in the end.
             for _ in 0..2 {
-                let is_outdated = |it: &(u64, u64)| id.0.saturating_sub(it.0) > SPAN_MS_MAX;
-                if self.voters.len() >= EXPIRY_COUNT_MAX
-                    || self.voters.keys().next().is_some_and(is_outdated)
-                {
-                    self.voters.pop_first();
-                }
+                let first = self.voters.first_entry();
+                first
+                    .filter(|it| id.0.saturating_sub(it.key().0) > SPAN_MS_MAX)
+                    .map(OccupiedEntry::remove);
             }
             self.voters.insert(id, after);
         }
-        after != before && count == majority
+        if self.voters.len() > EXPIRY_COUNT_MAX {
+            self.voters.pop_first();
+            return Some(Event::LOSS);
+        }
+        (after != before && count == majority).then_some(Event::expired(vote.key))
     }
 }
 
@@ -140,7 +142,8 @@ mod tests {
     fn only_the_vote_that_completes_a_majority_counts() {
         let mut tally = Tally::default();
         for replica_count in 1..=7 {
-            let votes = (0..replica_count).map(|it| tally.add(vote(it, replica_count, 5)));
+            let votes =
+                (0..replica_count).map(|it| tally.add(vote(it, replica_count, 5)).is_some());
             assert!(votes.eq((0..replica_count).map(|it| it == replica_count / 2)));
             assert!(tally.voters.is_empty());
         }
@@ -150,7 +153,7 @@ mod tests {
     fn votes_of_outdated_replicas_never_add_up() {
         let mut tally = Tally::default();
         for (voter, expired_at_ms) in [(0, 5), (0, 5), (1, 6), (2, 7 + SPAN_MS_MAX)] {
-            assert!(!tally.add(vote(voter, 3, expired_at_ms)));
+            assert!(tally.add(vote(voter, 3, expired_at_ms)).is_none());
         }
         assert_eq!(tally.voters.len(), 1);
     }

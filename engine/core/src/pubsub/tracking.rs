@@ -137,8 +137,10 @@ impl<C> TrackingTable<C> {
             let clients = self.clients.iter();
             let readers: BTreeSet<_> =
                 clients.filter(|(id, it)| notify(**id, it, None)).map(|it| *it.0).collect();
-            self.reads.retain(|(_, client)| readers.contains(client));
-            self.key_count = self.reads.iter().map(|it| it.0).collect::<BTreeSet<_>>().len();
+            if readers.len() < self.clients.len() {
+                self.reads.retain(|(_, client)| readers.contains(client));
+                self.key_count = self.reads.iter().map(|it| it.0).collect::<BTreeSet<_>>().len();
+            }
             return;
         }
         let mut changed = Vec::new();

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::listing::{has_manifest, list_manifests};
 use super::manifest::{SnapshotId, UploadManifest, UploadedPart, checksum, read_file, stored_key};
-use super::target::{Failure, Store, StoreResult, put_and_verify, unless_bad};
+use super::target::{Failure, Store, StoreError, StoreResult, put_and_verify, unless_bad};
 use crate::config::snapshot_target::is_safe_component;
 
 pub(super) const INDEX_FOLDER: &str = "index";
@@ -108,7 +108,13 @@ impl Index {
 
     /// Fails unless the store still has the copy that was saved last.
     pub(super) fn check_saved(&self, store: &dyn Store) -> StoreResult<()> {
-        store.get(&Self::keys(&self.owner)[self.generation as usize % 2]).map(drop)
+        if Self::load(store, &self.owner)?.generation == self.generation {
+            return Ok(());
+        }
+        Err(StoreError::new(
+            Failure::Unavailable,
+            "the store has lost the index that it had just taken",
+        ))
     }
 
     /// Returns the parts, oldest first.

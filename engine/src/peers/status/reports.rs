@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::NodeId;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::wire::call::{Call, CallReply, Report};
 use gridkv_core::error::Error;
 use gridkv_core::replication::Replication;
@@ -174,7 +175,9 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 9] {
     let is_catching_up = host.replication().is_some_and(Replication::is_behind);
     let now = host.state().time();
     let has_wrong_clock = host.replication().is_some_and(|it| it.has_clock_fault(now));
-    let is_recovering = host.replication().is_some_and(Replication::is_recovering);
+    let is_recovering = host.replication().is_some_and(|it| {
+        matches!(it.replica_state(), ReplicaState::Empty | ReplicaState::Recovering)
+    });
     let is_unreliable = has_failed
         || has_wrong_clock
         || is_catching_up

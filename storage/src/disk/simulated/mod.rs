@@ -268,6 +268,11 @@ impl SimulatedDisk {
         self.file_mut(file).bad_offsets.push(to_usize(offset));
     }
 
+    /// Ends the effect of [`Self::break_block`] on a file.
+    pub fn mend_blocks(&self, file: FileId) {
+        self.file_mut(file).bad_offsets.clear();
+    }
+
     /// Creates or replaces a file with this durable content.
     pub fn put(&self, file: FileId, bytes: Vec<u8>) {
         self.state.borrow_mut().files.insert(file, File::new(bytes));

@@ -94,7 +94,7 @@ impl<D: Disk> FileStorage<D> {
             self.log.list_key(append.token, append.mutation.key, to);
         }
         if let Some((key_id, meta)) = entry {
-            self.relocate(key_id, meta, append.mutation, to);
+            self.relocate(key_id, meta, append, to);
         }
     }
 
@@ -118,9 +118,14 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Updates a key's index entry to the new location of its record.
-    fn relocate(&mut self, key_id: KeyId, meta: RecordMeta, mutation: &Mutation<'_>, to: Location) {
-        let payload = payload_bytes(mutation);
-        if self.damaged_locations.contains_key(&meta.location) && mutation.value.is_some() {
+    fn relocate(&mut self, key_id: KeyId, meta: RecordMeta, append: &Append<'_>, to: Location) {
+        let payload = payload_bytes(append.mutation);
+        // A whole value that was on a bad block is intact after all.
+        if self.damaged_locations.contains_key(&meta.location)
+            && append.mutation.value.is_some()
+            && (append.kind == Kind::Delta
+                || !self.log.file(meta.location.file).damage.has_bad_blocks)
+        {
             self.damaged_locations.insert(to, meta.is_hidden);
         }
         self.mark_dead(&meta);

@@ -522,9 +522,6 @@ impl<D: Disk> FileStorage<D> {
             pause_until = pause_until.max(started_at + self.background_io_time(buffer.len()));
         }
         self.compaction.pause_until = Some(pause_until);
-        if result.is_err() {
-            self.on_failed_read(job.file);
-        }
         let Poll::Ready(chunk) = self.collect_chunk(&mut job, buffer.filter(|_| result.is_ok()))
         else {
             self.compaction.job = Some(job);
@@ -533,6 +530,7 @@ impl<D: Disk> FileStorage<D> {
         let Some(bytes) = chunk else {
             let reason = format!("it cannot be read: {result:?}");
             // The first error is followed by a probe, and the second by a later retry.
+            self.schedule_retry(job.file);
             let file = self.log.file_mut(job.file);
             file.damage.is_salvaged = file.state == FileState::Damaged;
             return self.quarantine(job.file, job.offset, &reason);

@@ -7,7 +7,8 @@
 //! - A tombstone is still effective through the table of contents, but cannot be copied without its
 //!   key. The older segments are compacted instead, after which it shadows nothing.
 //!
-//! An error of the disk may end at any time, so such a file is tried again, at growing intervals.
+//! An error of the disk may end at any time. A file is therefore tried again, at growing intervals, after an outage or
+//! once a record on a bad block has been read.
 
 use std::time::Duration;
 
@@ -34,8 +35,8 @@ pub(super) struct Retry {
 }
 
 impl<D: Disk> FileStorage<D> {
-    pub(super) fn on_failed_read(&mut self, file: FileId) {
-        self.log.file_mut(file).damage.has_failed_read = true;
+    pub(in crate::file) fn schedule_retry(&mut self, file: FileId) {
+        self.log.file_mut(file).damage.awaits_retry = true;
         let Retry { due_at, interval } = &mut self.compaction.retry;
         due_at.get_or_insert(self.log.now() + RETRY_INTERVAL_MIN.max(*interval));
     }
@@ -49,7 +50,7 @@ impl<D: Disk> FileStorage<D> {
         let mut has_found = false;
         for file in self.log.files.iter_mut().flatten().filter(|it| it.state == FileState::Damaged)
         {
-            if std::mem::take(&mut file.damage.has_failed_read) {
+            if std::mem::take(&mut file.damage.awaits_retry) {
                 file.damage.is_salvaged = false;
                 has_found = true;
             }

@@ -58,8 +58,8 @@ pub(in crate::file) struct FileDamage {
     pub(in crate::file) is_salvaged: bool,
     /// True if compaction could not read some blocks, although the disk served others.
     pub(in crate::file) has_bad_blocks: bool,
-    /// True if the disk has failed a read of compaction since it last tried the file again.
-    pub(in crate::file) has_failed_read: bool,
+    /// True if compaction will try the file again, because an error of the disk may have ended.
+    pub(in crate::file) awaits_retry: bool,
 }
 
 /// The in-memory metadata of a WAL file.

@@ -157,3 +157,15 @@ fn outage_of_the_disk_leaves_no_damage() {
     assert_eq!(fx.stats().damaged_file_count, 0, "compaction has tried the files again");
     fx.assert_contents(&model);
 }
+
+#[test]
+fn block_that_recovers_leaves_no_damage() {
+    let (mut fx, disk, model) = open_with_scrub(8, 0, SimulatedDisk::break_block);
+    let (before, (file, _)) = (versions(&fx), fx.location_of(&key(3)));
+    run_for(&mut fx, 2 * INTERVAL);
+    assert_ne!(versions(&fx), before);
+    disk.mend_blocks(file);
+    run_for(&mut fx, 3 * INTERVAL);
+    assert_eq!((fx.stats().damaged_file_count, versions(&fx)), (0, before));
+    fx.assert_contents(&model);
+}

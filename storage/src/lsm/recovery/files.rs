@@ -157,6 +157,8 @@ pub(in crate::lsm) struct DirectoryWatch {
 }
 
 impl DirectoryWatch {
+    pub(in crate::lsm) const REPLACED: ErrorKind = ErrorKind::StaleNetworkFileHandle;
+
     pub(in crate::lsm) fn new(trees: &Trees) -> io::Result<Self> {
         let path = parent_of(parent_of(trees.records.path())).to_owned();
         Ok(Self { handle: File::open(&path)?, path })
@@ -166,7 +168,8 @@ impl DirectoryWatch {
     pub(in crate::lsm) fn check(&self) -> io::Result<()> {
         match [self.handle.metadata(), self.path.metadata()] {
             [Ok(own), Ok(found)] if (own.dev(), own.ino()) != (found.dev(), found.ino()) => {
-                Err(io::Error::other(format!("{} has been replaced", self.path.display())))
+                let problem = format!("{} has been replaced", self.path.display());
+                Err(io::Error::new(Self::REPLACED, problem))
             }
             _ => Ok(()),
         }

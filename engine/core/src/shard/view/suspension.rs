@@ -292,4 +292,12 @@ impl View {
         };
         link.query(token, frozen_through, work)
     }
+
+    /// Reports that a query has returned a key with this expiry.
+    pub(crate) fn on_listed(&self, expires_at: WallTime) {
+        if let Some(link) = self.task_link() {
+            let first = &mut link.exchange.borrow_mut().listed_expiry;
+            *first = Some(first.map_or(expires_at, |it| it.min(expires_at)));
+        }
+    }
 }

@@ -225,6 +225,8 @@ pub(crate) struct Exchange {
     pub(crate) bad_page: Option<PageKey>,
     /// True if the task must start over, because a key has changed between two reads.
     pub(crate) is_stale: bool,
+    /// The first expiry among the keys that it has listed.
+    pub(crate) listed_expiry: Option<WallTime>,
     /// True until a leader has checked that all reads so far are current.
     pub(crate) awaits_validation: bool,
 }

@@ -392,9 +392,8 @@ impl Execution {
             let now = shard.now();
             if self.stops_time {
                 shard.store().shard.set_now(self.now.max(now));
-            } else if query.frozen_through.is_some() && shard.stats().expiring_key_count > 0 {
-                // It is unknown which of the keys expire before the task ends.
-                self.next_expiry = WallTime::EPOCH;
+            } else if query.frozen_through.is_some() {
+                self.changed_at = self.changed_at.max(now);
             }
             let result = (query.work)(shard.store());
             shard.store().shard.set_now(now);
@@ -568,6 +567,7 @@ impl Execution {
     /// Plans the visits that a waiting task needs.
     fn request(&mut self, task: &TransactionTask, shards: &Shards) -> Result<Next, Failure> {
         let exchange = &mut *task.exchange();
+        self.next_expiry = exchange.listed_expiry.into_iter().fold(self.next_expiry, WallTime::min);
         if let Some(query) = exchange.query.take() {
             if query.frozen_through.is_some() && !self.is_exclusive {
                 return Ok(Next::Restart);
