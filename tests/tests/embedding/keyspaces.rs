@@ -170,7 +170,7 @@ fn drop_on_one_node_holds_on_another() {
 fn transaction_does_not_wait_for_its_catalog() {
     let directory = tempfile::tempdir().unwrap();
     let builder = Engine::builder().storage("memory").data(directory.path());
-    let builder = builder.set("database_0", "single").unwrap();
+    let builder = builder.set("database_0", "single").unwrap().set("replicas", "1").unwrap();
     let address = gridkv_net::free_address([127, 0, 0, 1].into()).unwrap();
     let engine = builder.cluster(address).open().unwrap();
     let store = engine.handle().blocking().with_timeout(gridkv_tests::DEADLINE);

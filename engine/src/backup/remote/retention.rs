@@ -44,8 +44,11 @@ pub(super) fn prune(
         index.files.remove(&part.manifest_key());
         removed.push(part.id);
     }
+    // A store that is not mounted looks empty. The parts are therefore sought again once it has taken a write.
+    index.save(store)?;
+    index.adopt_listed(store)?;
+    index.check_saved(store)?;
     if !index.unknown.is_empty() {
-        index.save(store)?;
         return Err(describe_unknown(&index));
     }
     // A listing that omits files may also hide a part of an earlier release, which needs the unknown ones.
@@ -59,15 +62,6 @@ pub(super) fn prune(
         garbage.extend(index.files.remove(&key).map(|it| stored_key(&key, it.is_spare)));
     }
     index.save(store)?;
-    if !garbage.is_empty() {
-        // A store that is not mounted looks empty, and may have done so before it took the index.
-        index.adopt_listed(store)?;
-        index.check_saved(store)?;
-        if !index.unknown.is_empty() {
-            return Err(describe_unknown(&index));
-        }
-        garbage.retain(|key| !index.needs(key.strip_suffix(SPARE_SUFFIX).unwrap_or(key)));
-    }
     garbage.iter().try_for_each(|key| store.delete(key))?;
     Ok(removed)
 }

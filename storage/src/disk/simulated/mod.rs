@@ -269,7 +269,7 @@ impl SimulatedDisk {
     }
 
     /// Ends the effect of [`Self::break_block`] on a file.
-    pub fn mend_blocks(&self, file: FileId) {
+    pub fn restore_blocks(&self, file: FileId) {
         self.file_mut(file).bad_offsets.clear();
     }
 

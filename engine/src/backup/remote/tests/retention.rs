@@ -123,18 +123,20 @@ fn removal_frees_the_files_of_former_nodes() {
 #[ignore = "slow"]
 fn missing_mount_costs_no_backup() {
     let before = Memory::open();
-    before.upload(&part("a", "first", 1), "ab").unwrap();
-    before.upload(&part("a", "second", 2), "bc").unwrap();
+    before.upload(&part("", "first", 1), "ab").unwrap();
+    before.upload(&part("", "second", 2), "bc").unwrap();
     let round = |store: &TestStore, cut_ms, letters| {
-        store.upload(&part("a", "auto-x", cut_ms), letters).and_then(|_| prune_a(store, 1))
+        store
+            .upload(&part("", "auto-x", cut_ms), letters)
+            .and_then(|_| prune(store, &part("", "", 0).owner, 1))
     };
-    for (start, len) in (0..80).flat_map(|start| (1..20).map(move |len| (start, len))) {
+    for (start, len) in (0..100).flat_map(|start| (1..12).chain([20, 40]).map(move |len| (start, len))) {
         let store = Memory::open();
         store.state().files = before.state().files.clone();
         store.state().unmounted = start..start + len;
         let _ = round(&store, 3, "cd");
         store.state().unmounted = 0..0;
         round(&store, 4, "de").unwrap();
-        assert_eq!(store.intact_cuts("a"), [1, 2, 4], "calls {start} to {}", start + len);
+        assert_eq!(store.intact_cuts(""), [1, 2, 4], "calls {start} to {}", start + len);
     }
 }
