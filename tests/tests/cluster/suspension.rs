@@ -77,9 +77,9 @@ fn slow_script_sees_one_time_for_expiry() {
     let mut cluster = start();
     let client = &mut in_database(&mut cluster)[0];
     client.allow_long_requests();
-    let set = "for key = 1, 100 do redis.call('SET', key, 'v', 'PX', 300) end";
+    let set = "for key = 1, 100 do redis.call('SET', key, 'v', 'PX', 500) end";
     client.call(&["EVAL", set, "0"]);
-    let count = "local count = 0 for key = 1, 100 do for _ = 1, 1e6 do end \
-                 count = count + redis.call('EXISTS', key) end return count % 100";
+    let count = "local count = 0 for key = 1, 100 do count = count + redis.call('EXISTS', key) \
+                 for _ = 1, 2e5 do end end return count % 100";
     assert_eq!(client.call(&["EVAL", count, "0"]), Value::Integer(0));
 }

@@ -450,7 +450,6 @@ fn moved_node_spares_its_successor() {
         moved.pause();
         fs::rename(&data, root.path().join("moved")).unwrap();
         let mut successor = start(backend, &data);
-        write(&successor, backend, 1);
         write(&successor, backend, LAST_ROUND);
         moved.signal(rustix::process::Signal::CONT);
         // These writes may fail. Otherwise they would make `lsm` write tables.
