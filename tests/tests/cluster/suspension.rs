@@ -77,9 +77,13 @@ fn slow_script_sees_one_time_for_expiry() {
     let mut cluster = start();
     let client = &mut in_database(&mut cluster)[0];
     client.allow_long_requests();
-    let set = "for key = 1, 100 do redis.call('SET', key, 'v', 'PX', 500) end";
-    client.call(&["EVAL", set, "0"]);
+    let set = "for key = 1, 100 do redis.call('SET', key, 'v', 'PX', ARGV[1]) end";
     let count = "local count = 0 for key = 1, 100 do count = count + redis.call('EXISTS', key) \
-                 for _ = 1, 2e5 do end end return count % 100";
-    assert_eq!(client.call(&["EVAL", count, "0"]), Value::Integer(0));
+                 if count == 0 then break end for _ = 1, 2e5 do end end return count";
+    // On a busy machine, the keys may expire before the script starts.
+    let mut counts = (8..20).map(|exponent| {
+        client.call(&["EVAL", set, "0", &(1 << exponent).to_string()]);
+        client.call(&["EVAL", count, "0"])
+    });
+    assert_eq!(counts.find(|it| *it != Value::Integer(0)), Some(Value::Integer(100)));
 }

@@ -130,7 +130,9 @@ fn missing_mount_costs_no_backup() {
             .upload(&part("", "auto-x", cut_ms), letters)
             .and_then(|_| prune(store, &part("", "", 0).owner, 1))
     };
-    for (start, len) in (0..100).flat_map(|start| (1..12).chain([20, 40]).map(move |len| (start, len))) {
+    for (start, len) in
+        (0..100).flat_map(|start| (1..12).chain([20, 40]).map(move |len| (start, len)))
+    {
         let store = Memory::open();
         store.state().files = before.state().files.clone();
         store.state().unmounted = start..start + len;
