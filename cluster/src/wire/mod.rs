@@ -96,7 +96,7 @@ pub const VERSION_COUNTED: u16 = 27;
 /// The first version in which a member runs the `CLIENT` commands of another.
 pub const VERSION_CLIENTS: u16 = 27;
 
-/// The first version in which one replica reports the expiry of a key to all members.
+/// The first version in which the replicas of a key send their votes for its expiry to all members.
 pub const VERSION_EXPIRIES: u16 = 27;
 
 /// The first version in which anti-entropy can read the log of a peer.

@@ -28,8 +28,7 @@ use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
 use gridkv_cluster::{DatabaseZero, NodeId, Slot};
 use smallvec::SmallVec;
 
-use super::events::Event;
-use super::events::EventFlags;
+use super::events::{Event, EventFlags};
 use super::expiries::{Tally, Vote};
 use super::waiters::{Interest, Ticket, Waiter, Waiters};
 use crate::glob;

@@ -157,4 +157,17 @@ mod tests {
         }
         assert_eq!(tally.voters.len(), 1);
     }
+
+    #[test]
+    #[ignore = "slow"]
+    fn full_tally_reports_its_loss() {
+        let mut tally = Tally::default();
+        let mut add = |number: usize| {
+            let key = &number.to_le_bytes();
+            tally.add(Vote { key, ..vote(0, 3, 5) }).map(|it| it.class)
+        };
+        assert!((0..EXPIRY_COUNT_MAX).all(|number| add(number).is_none()));
+        assert_eq!(add(EXPIRY_COUNT_MAX), Some(Event::LOSS.class));
+        assert_eq!(tally.voters.len(), EXPIRY_COUNT_MAX);
+    }
 }

@@ -149,23 +149,30 @@ fn exclusive_transaction_passes_the_tasks_it_stops() {
     assert_eq!(pair.replies, ["*1 :0", ":100"]);
 }
 
-/// The keys expire in the order of their numbers, faster than the script reads them.
-#[test]
-fn script_sees_one_time_for_expiry() {
-    let (mut pair, mut now) = (Pair::new(None), NOW.wall);
-    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it / 4)));
-    pair.run_until_idle();
-    let source = "local\ts=''for\ti=1,100\tdo\ts=s..redis.call('exists',i)end;return\ts";
-    pair.exec(&[&format!("EVAL {source} 0")]);
+/// Lets a millisecond pass in each iteration until a request has its reply. Returns the time then.
+fn run_while_keys_expire(pair: &mut Pair, request: usize) -> gridkv_cluster::WallTime {
+    let mut now = NOW.wall;
     for id in 0.. {
         now = now + Duration::from_millis(1);
         pair.cores[id % 2].shards.set_now(now);
         pair.cores[id % 2].collect_expired(Now::new(NOW.at, now), 1_000);
         pair.run_iteration(id % 2);
-        if !pair.replies[100].is_empty() {
+        if !pair.replies[request].is_empty() {
             break;
         }
     }
+    now
+}
+
+/// The keys expire in the order of their numbers, faster than the script reads them.
+#[test]
+fn script_sees_one_time_for_expiry() {
+    let mut pair = Pair::new(None);
+    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it / 4)));
+    pair.run_until_idle();
+    let source = "local\ts=''for\ti=1,100\tdo\ts=s..redis.call('exists',i)end;return\ts";
+    pair.exec(&[&format!("EVAL {source} 0")]);
+    let now = run_while_keys_expire(&mut pair, 100);
     let found = pair.replies[100].rsplit(' ').next().unwrap().as_bytes();
     assert!(found.is_sorted() && (found[0], found[99]) == (b'0', b'1'), "{}", pair.replies[100]);
     assert_eq!(probe_count("a transaction starts over"), 1);
@@ -177,20 +184,12 @@ fn script_sees_one_time_for_expiry() {
 
 #[test]
 fn listings_see_one_time_for_expiry() {
-    let (mut pair, mut now) = (Pair::new(None), NOW.wall);
+    let mut pair = Pair::new(None);
     (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it)));
     pair.run_until_idle();
     let source = "local\ts={}for\ti=1,20\tdo\ts[i]=#redis.call('keys','*')end;return\ts[1]-s[20]";
     pair.exec(&[&format!("EVAL {source} 0")]);
-    for id in 0.. {
-        now = now + Duration::from_millis(1);
-        pair.cores[id % 2].shards.set_now(now);
-        pair.cores[id % 2].collect_expired(Now::new(NOW.at, now), 1_000);
-        pair.run_iteration(id % 2);
-        if !pair.replies[100].is_empty() {
-            break;
-        }
-    }
+    run_while_keys_expire(&mut pair, 100);
     assert!(pair.replies[100].ends_with(":0"), "{}", pair.replies[100]);
 }
 
