@@ -426,6 +426,12 @@ impl Config {
 
     /// Like [`Config::set`], with an error that names neither the option nor its source.
     pub(crate) fn set_option(&mut self, name: &str, text: &str) -> ParseResult<()> {
+        if matches!(name, "password" | "cluster_secret")
+            && !text.is_empty()
+            && text.trim().is_empty()
+        {
+            return syntax::invalid("it consists only of spaces");
+        }
         (find(name).ok_or(OptionError::Unknown)?.set)(self, text.trim())
     }
 

@@ -58,6 +58,8 @@ fn invalid_values_are_rejected_without_effect() {
     assert_rejected("max_memory", &["12XB"]);
     assert_rejected("eviction", &["oldest"]);
     assert_rejected("data", &[""]);
+    assert_rejected("password", &[" ", "\n"]);
+    assert_rejected("cluster_secret", &[" "]);
     assert_rejected("durability", &["interval", "interval:0s", "always"]);
     assert_rejected("cache", &["1KiB"]);
     assert_rejected("segment", &["3MiB", "512KiB", "128MiB", "256MiB"]);

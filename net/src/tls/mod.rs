@@ -114,6 +114,10 @@ pub enum NameKind {
     Uri,
 }
 
+fn peer_names(connection: &rustls::CommonState, kind: NameKind) -> Option<Vec<String>> {
+    Some(names(connection.peer_certificates()?.first()?, kind))
+}
+
 fn names(certificate: &[u8], kind: NameKind) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };
     if kind == NameKind::Common {
@@ -265,10 +269,9 @@ impl TlsConnection {
         self.connection.is_handshaking()
     }
 
-    /// Returns the names in the peer's certificate, which are empty if it presented none.
-    pub fn peer_names(&self, kind: NameKind) -> Vec<String> {
-        let presented = self.connection.peer_certificates().and_then(<[_]>::first);
-        presented.map_or_else(Vec::new, |it| names(it, kind))
+    /// Returns the names in the peer's certificate, or `None` if it has presented none.
+    pub fn peer_names(&self, kind: NameKind) -> Option<Vec<String>> {
+        peer_names(&self.connection, kind)
     }
 
     /// Processes bytes from the socket and appends the decrypted data to `plaintext`.

@@ -13,7 +13,7 @@ use rustls::{
     ServerConnection, StreamOwned,
 };
 
-use super::{Identity, file_error, load_certificates};
+use super::{Identity, NameKind, file_error, load_certificates, peer_names};
 
 /// A blocking TLS connection. Dropping it sends `close_notify`.
 #[derive(Debug)]
@@ -30,6 +30,17 @@ impl Identity {
     pub fn accept_blocking(&self, socket: TcpStream) -> Stream {
         let connection = self.new_connection(Instant::now());
         Stream(Side::Server(Box::new(StreamOwned::new(connection, socket))))
+    }
+}
+
+impl Stream {
+    /// Returns the names in the peer's certificate, or `None` if it has presented none.
+    #[must_use]
+    pub fn peer_names(&self, kind: NameKind) -> Option<Vec<String>> {
+        match &self.0 {
+            Side::Server(stream) => peer_names(&stream.conn, kind),
+            Side::Client(stream) => peer_names(&stream.conn, kind),
+        }
     }
 }
 

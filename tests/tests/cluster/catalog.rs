@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use gridkv_tests::client::{bulk, flatten, ok};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::server::ServerProcess;
+use gridkv_tests::server::{ServerProcess, run_cli};
 use gridkv_tests::{assert_contains, wait_for};
 
 /// Starts the stopped members and a new one, without waiting for the migration.
@@ -112,6 +112,15 @@ fn deleted_user_stays_deleted() {
     admin.cmd_ok("ACL SETUSER new <a >b");
     old.read_to_end();
     cluster.members[..2].iter_mut().for_each(Member::kill);
+
+    let data = &cluster.members[1].data;
+    run_cli(&["check", "--data", utf8(data)]).assert_success();
+    for name in ["users", "identity.key", "topology"] {
+        let (file, bytes) = (data.join(name), std::fs::read(data.join(name)).unwrap());
+        std::fs::write(&file, &bytes[..bytes.len() / 2]).unwrap();
+        run_cli(&["check", "--data", utf8(data)]).assert_failure(name);
+        std::fs::write(&file, bytes).unwrap();
+    }
 
     // Alone, a member has its stored users, but cannot change them.
     cluster.members[1].start();

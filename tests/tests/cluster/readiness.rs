@@ -156,6 +156,7 @@ fn last_complete_replica_cannot_drain() {
     let (mut client, value) = (cluster.members[0].connect_at("all"), "v".repeat(100_000));
     (0..400).for_each(|key| client.call_ok(&["SET", &key.to_string(), &value]));
     cluster.kill_and_detect(&[1, 2]);
+    cluster.admin(0, &["drain", "--wait", "0s"]).assert_failure("n2 is unreachable");
     cluster.members[1..].iter_mut().for_each(Member::start);
     for member in &mut cluster.members[1..] {
         member.wait_for_status("recovering", |status| status["state"] == "recovering");

@@ -246,6 +246,30 @@ fn certificate_never_becomes_the_open_default_user() {
 }
 
 #[test]
+fn admin_port_applies_the_rules_of_a_certificate() {
+    let authority = Authority::new();
+    authority.issue("app");
+    let options = [("tls_user", "cn"), ("admin", "127.0.0.1:0"), ("admin_tls", "true")];
+    let node = authority.node_with(0, "optional", &options);
+    let admin = node.engine().admin_address().expect("the node is listening");
+    let status = |identity, request: &str, header: &str| {
+        let (mut stream, mut line) = (authority.client_at(admin, identity), [0; 12]);
+        write!(stream, "{request} HTTP/1.1\r\n{header}\r\n").expect("the connection is open");
+        stream.read_exact(&mut line).expect("a response");
+        line[9..].escape_ascii().to_string()
+    };
+    let requests = ["GET /status", "POST /drain?undo=true"];
+    assert_eq!(requests.map(|it| status(None, it, "")), ["200", "200"]);
+    for (rules, expected) in [("on +info", ["200", "403"]), ("off +@all", ["401", "401"])] {
+        node.connect().cmd_ok(&format!("ACL SETUSER app {rules}"));
+        assert_eq!(requests.map(|it| status(Some("app"), it, "")), expected, "{rules}");
+    }
+    // This is `default:`, a user without a password.
+    assert_eq!(status(Some("app"), requests[0], "Authorization: Basic ZGVmYXVsdDo=\r\n"), "401");
+    node.stop();
+}
+
+#[test]
 fn info_reports_certificate_expiry() {
     let authority = Authority::new();
     let node = authority.node(0, "off");

@@ -135,6 +135,12 @@ impl Leaders {
         self.runs().filter(|(from, _)| !is_available(*from)).map(|(_, count)| count).sum()
     }
 
+    /// Counts the slots that have no replica among the members that are up.
+    pub(crate) fn unreadable_count(&self, is_up: impl Fn(NodeId) -> bool) -> u16 {
+        let is_readable = |from| self.placement.replicas(from).iter().any(|it| is_up(*it));
+        self.runs().filter(|(from, _)| !is_readable(*from)).map(|(_, count)| count).sum()
+    }
+
     /// Counts the slots by availability. All counts are 0 until this node is a member.
     pub(crate) fn slot_counts(
         &self,

@@ -135,6 +135,9 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
     if is_complete(local) {
         let after = leaders.unavailable_count(quorums, |node| node != local && is_complete(node));
         count = count.max(after - leaders.unavailable_count(quorums, is_working));
+        // The last replica still serves the level `one`.
+        let after = leaders.unreadable_count(|node| node != local && is_working(node));
+        count = count.max(after - leaders.unreadable_count(is_working));
     }
     // Of two members that cannot work together, only one counts towards a quorum.
     let mut cut_off = BTreeSet::new();

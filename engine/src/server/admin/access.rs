@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `/healthz`, `/readyz` | always, because supervisors have no password |
 //! | others, if clients need a password | with the password of a user who has the permission |
+//! | others, if a certificate names the user | if that user has the permission, or with such a password |
 //! | others, if clients need no password | from the local machine, subject to protected mode |
 //!
 //! # Browsers
@@ -74,19 +75,23 @@ pub(super) fn authorize(
             return Err(Rejection::forbidden(text));
         }
     }
-    if requires_authentication(handle) { check_user(request, handle) } else { Ok(()) }
+    if requires_authentication(request, handle) { check_user(request, handle) } else { Ok(()) }
 }
 
-fn requires_authentication(handle: &Handle) -> bool {
-    let node = handle.node();
-    node.config.admin_auth.unwrap_or_else(|| !node.server().users.allows_anonymous())
+fn requires_authentication(request: &HttpRequest, handle: &Handle) -> bool {
+    let (node, has_certificate) = (handle.node(), request.certificate_names.is_some());
+    let by_default = || has_certificate || !node.server().users.allows_anonymous();
+    node.config.admin_auth.unwrap_or_else(by_default)
 }
 
 /// Returns the user of a request that passed [`authorize`], for logging. Returns `None` if the port
 /// does not require authentication.
 pub(super) fn user_name(request: &HttpRequest, handle: &Handle) -> Option<String> {
-    let (name, _) = request.credentials.as_ref().filter(|_| requires_authentication(handle))?;
-    Some(name.escape_ascii().to_string())
+    let name = match (&request.credentials, &request.certificate_names) {
+        (Some((name, _)), _) => name.clone(),
+        (None, names) => handle.node().server().users.of_certificate(names.as_ref()?).0.into(),
+    };
+    requires_authentication(request, handle).then(|| name.escape_ascii().to_string())
 }
 
 /// Returns true if protected mode applies: without a password, only local clients are served.
@@ -124,12 +129,15 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Rejection> {
     {
         std::thread::sleep(Duration::from_millis(20));
     }
-    let (name, password) = match &request.credentials {
-        Some((name, password)) => (&name[..], &password[..]),
-        // Without credentials, try the default user, which may not require a password.
-        None => (&b"default"[..], &b""[..]),
+    let users = &handle.node().server().users;
+    let (own_name, own_user) =
+        request.certificate_names.as_ref().map(|names| users.of_certificate(names)).unzip();
+    let user = match &request.credentials {
+        Some((name, password)) => users.authenticate(name, password, own_name.as_deref()),
+        // The default user may not require a password.
+        None => own_user.unwrap_or_else(|| users.authenticate(b"default", b"", None)),
     };
-    let Some(user) = handle.node().server().users.authenticate(name, password) else {
+    let Some(user) = user else {
         let text = "authentication required; with the gridkv command, set the password in \
                     GRIDKV_PASSWORD and the user with --admin USER@ADDR";
         let is_wrong_password = request.credentials.is_some();

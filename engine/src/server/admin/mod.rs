@@ -43,7 +43,7 @@ use self::routes::Response;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::sockets::listen::listen;
-use crate::runtime::sockets::tls::{Identity, load_identity};
+use crate::runtime::sockets::tls::{Identity, load_identity, stream_user_names};
 use crate::server::audit;
 
 /// Timeouts for a single write and for a complete response.
@@ -241,8 +241,12 @@ fn spawn_connection(connection: PendingConnection, service: &Arc<Service>) {
     let started = spawn("gridkv-admin", move || {
         let served =
             stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &shared.tls {
-                None => serve(stream, id, client, &shared),
-                Some(tls) => serve(tls.accept_blocking(stream), id, client, &shared),
+                None => serve(stream, |_| None, id, client, &shared),
+                Some(tls) => {
+                    let mapping = shared.handle.node().config.tls.user;
+                    let stream = tls.accept_blocking(stream);
+                    serve(stream, |it| stream_user_names(it, mapping), id, client, &shared)
+                }
             });
         shared.pre_auth.release(id);
         if let Err(error) = served {
@@ -256,16 +260,18 @@ fn spawn_connection(connection: PendingConnection, service: &Arc<Service>) {
 
 /// Serves the single request of a connection. The accept thread closes the connection if the
 /// request takes too long to arrive.
-fn serve(
-    mut stream: impl Read + Write,
+fn serve<S: Read + Write>(
+    mut stream: S,
+    certificate_names: impl FnOnce(&S) -> Option<Vec<String>>,
     id: u64,
     client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
-    let Some(request) = read_request(&mut stream)? else {
+    let Some(mut request) = read_request(&mut stream)? else {
         let response = Response::line(400, "expected an HTTP/1 GET or POST request");
         return respond(&mut stream, PLAIN_TEXT, &response);
     };
+    request.certificate_names = certificate_names(&stream);
     if let Err(Rejection { response, is_wrong_password }) =
         authorize(&request, &service.handle, client)
     {
@@ -375,6 +381,8 @@ struct HttpRequest {
     target: String,
     /// User name and password.
     credentials: Option<(Vec<u8>, Vec<u8>)>,
+    /// The names in the client's certificate, if that identifies a user.
+    certificate_names: Option<Vec<String>>,
     /// The `Host` header: the address that the client requested.
     host: Option<String>,
     /// The `Origin` header: the site whose page sent the request.
@@ -398,6 +406,7 @@ impl HttpRequest {
             },
             target: head.path?.to_owned(),
             credentials: head.headers.iter().find_map(parse_credentials),
+            certificate_names: None,
             host: header("host"),
             origin: header("origin"),
             fetch_site: header("sec-fetch-site"),

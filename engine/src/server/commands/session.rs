@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use gridkv_cluster::model::token::database::Database;
+use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Denial;
-use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::exec::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;
@@ -113,11 +113,8 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// Logs the client in as `user`. A failure is recorded in the ACL log.
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
-    // A client whose certificate names a user needs a password to become any other.
-    let is_proven = |it: &Arc<User>| {
-        !it.is_nopass || client.certificate_user.as_ref().is_none_or(|name| *name == it.name)
-    };
-    let Some(authenticated) = state.shared.users.authenticate(user, password).filter(is_proven)
+    let certificate_user = client.certificate_user.as_deref();
+    let Some(authenticated) = state.shared.users.authenticate(user, password, certificate_user)
     else {
         let named_user = state.shared.users.get(&text(user));
         let address = client.address.to_redis_format();

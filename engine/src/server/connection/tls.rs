@@ -114,18 +114,13 @@ impl Transport {
 
 /// Authenticates a client as the user named in its certificate.
 fn authenticate_by_certificate(session: &mut Session, state: &ServerState) {
-    let name_field = state.settings.tls.user;
-    let names =
-        session.transport.tls.as_deref().map_or_else(Vec::new, |tls| user_names(tls, name_field));
-    let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_enabled);
-    if let Some(user) = names.iter().find_map(user) {
-        session.client.certificate_user = Some(user.name.clone());
+    let (tls, users) = (session.transport.tls.as_deref(), &state.shared.users);
+    let Some(names) = tls.and_then(|tls| user_names(tls, state.settings.tls.user)) else { return };
+    let (name, user) = users.of_certificate(&names);
+    session.client.certificate_user = Some(name);
+    session.client.is_authenticated = user.is_some();
+    if let Some(user) = user {
         session.client.user = user;
-        session.client.is_authenticated = true;
-    } else if let Some(name) = names.into_iter().next() {
-        // Its user may have been revoked, so it must not get the access of an anonymous client.
-        session.client.certificate_user = Some(name);
-        session.client.is_authenticated = false;
     }
 }
 

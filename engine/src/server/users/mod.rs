@@ -179,13 +179,29 @@ impl Users {
         self.get(DEFAULT_USER).is_some_and(|user| user.is_enabled && user.is_nopass)
     }
 
-    /// Returns the user with this name if the password matches.
-    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
+    /// Returns the name for which a certificate with these names stands, and its user if that is enabled. The holder of a
+    /// certificate without such a user is not anonymous, because the user may have been revoked.
+    pub(crate) fn of_certificate(&self, names: &[String]) -> (String, Option<Arc<User>>) {
+        let user = names.iter().find_map(|name| self.get(name).filter(|it| it.is_enabled));
+        let name = user.as_ref().map(|it| &it.name).or_else(|| names.first());
+        (name.cloned().unwrap_or_default(), user)
+    }
+
+    /// Returns the user with this name if the password matches. A client whose certificate stands for a user needs a
+    /// password to become any other.
+    pub(crate) fn authenticate(
+        &self,
+        name: &[u8],
+        password: &[u8],
+        certificate_user: Option<&str>,
+    ) -> Option<Arc<User>> {
         let user = self.get(&text(name));
         // An unknown name must take as long to check as a known one.
         let dummy = User::new("");
         let is_valid = user.as_deref().unwrap_or(&dummy).verify_password(password);
-        user.filter(|_| is_valid)
+        let is_proven =
+            |it: &User| !it.is_nopass || certificate_user.is_none_or(|own| own == it.name);
+        user.filter(|it| is_valid && is_proven(it))
     }
 
     /// Creates or modifies a user. Either all rules are applied or none.

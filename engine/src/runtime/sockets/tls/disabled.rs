@@ -79,8 +79,12 @@ pub(crate) fn load_identity(_: &TlsConfig) -> Result<Identity, String> {
     Err("gridkv was built without TLS".to_owned())
 }
 
-pub(crate) fn user_names(session: &TlsConnection, _: CertificateUser) -> Vec<String> {
+pub(crate) fn user_names(session: &TlsConnection, _: CertificateUser) -> Option<Vec<String>> {
     match *session {}
+}
+
+pub(crate) fn stream_user_names(_: &TcpStream, _: CertificateUser) -> Option<Vec<String>> {
+    None
 }
 
 pub(crate) fn peer_config(_: &NodeIdentity) -> Result<NodeTls, OpenError> {

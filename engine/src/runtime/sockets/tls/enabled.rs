@@ -2,7 +2,7 @@
 
 use gridkv_cluster::identity::Identity as NodeIdentity;
 pub(crate) use gridkv_net::tls::{Identity, NodeTls, TlsConnection};
-use gridkv_net::tls::{NameKind, PemFiles};
+use gridkv_net::tls::{NameKind, PemFiles, Stream};
 
 use crate::config::{CertificateUser, ClientCertificates, TlsConfig};
 use crate::error::OpenError;
@@ -24,13 +24,22 @@ pub(crate) fn load_identity(config: &TlsConfig) -> Result<Identity, String> {
     })
 }
 
-/// Returns the names in a client's certificate that may identify a user.
-pub(crate) fn user_names(session: &TlsConnection, mapping: CertificateUser) -> Vec<String> {
+const fn name_kind(mapping: CertificateUser) -> Option<NameKind> {
     match mapping {
-        CertificateUser::Off => Vec::new(),
-        CertificateUser::Common => session.peer_names(NameKind::Common),
-        CertificateUser::Uri => session.peer_names(NameKind::Uri),
+        CertificateUser::Off => None,
+        CertificateUser::Common => Some(NameKind::Common),
+        CertificateUser::Uri => Some(NameKind::Uri),
     }
+}
+
+/// Returns the names in a client's certificate that may identify a user, or `None` if no certificate identifies it.
+pub(crate) fn user_names(session: &TlsConnection, mapping: CertificateUser) -> Option<Vec<String>> {
+    session.peer_names(name_kind(mapping)?)
+}
+
+/// Like [`user_names`], for a blocking connection.
+pub(crate) fn stream_user_names(stream: &Stream, mapping: CertificateUser) -> Option<Vec<String>> {
+    stream.peer_names(name_kind(mapping)?)
 }
 
 /// Builds the TLS configuration for connections between nodes.

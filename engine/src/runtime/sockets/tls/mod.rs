@@ -5,5 +5,5 @@
 mod enabled;
 
 pub(crate) use self::enabled::{
-    Identity, NodeTls, TlsConnection, load_identity, peer_config, user_names,
+    Identity, NodeTls, TlsConnection, load_identity, peer_config, stream_user_names, user_names,
 };

@@ -13,11 +13,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
+use gridkv::identity_files::{key_path, load_certificate, load_key};
 use gridkv_cluster::Mutation;
 use gridkv_cluster::catalog::Catalog;
 use gridkv_cluster::model::token::database::KeyLabel;
 use gridkv_cluster::topology::consensus::{is_durable_state, persisted_topology};
-use gridkv_storage::directory::{Directory, SnapshotFiles, TOPOLOGY};
+use gridkv_storage::directory::{Directory, MEMBER_CATALOG, SnapshotFiles, TOPOLOGY};
 use gridkv_storage::file::{
     Collections as _, Damage, DamagedPart, ShardReport, check_shard, is_file_backend,
 };
@@ -102,12 +103,30 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
     }
     let directory = Directory::open(path).map_err(|error| error_chain(&error))?;
     Ok(match read_token_secret(&path.join(TOPOLOGY))? {
-        Some(secret) => (directory.with_token_secret(secret), Role::Member),
+        Some(secret) => {
+            check_member_files(path)?;
+            (directory.with_token_secret(secret), Role::Member)
+        }
         None => {
             directory.verify_node_files().map_err(|error| error_chain(&error))?;
             (directory, Role::Standalone)
         }
     })
+}
+
+/// Fails if a member could not load its identity or its users.
+fn check_member_files(path: &Path) -> Result<(), String> {
+    let key = key_path(path);
+    let identity = load_key(&key).map_err(|error| error_chain(&error))?;
+    identity.ok_or_else(|| format!("{} is missing", key.display()))?;
+    load_certificate(path).map_err(|error| error_chain(&error))?;
+    let users = path.join(MEMBER_CATALOG);
+    match std::fs::read(&users) {
+        Ok(bytes) if Catalog::decode_users(&bytes).is_some() => Ok(()),
+        Ok(_) => Err(format!("{} is damaged; copy it from another member", users.display())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(format!("cannot read {}: {error}", users.display())),
+    }
 }
 
 /// Reads the secret from which a cluster derives its tokens. A standalone node has none.
