@@ -117,6 +117,13 @@ impl Scrub {
         }
     }
 
+    /// Like [`Scrub::request_check`], unless a check of the file is in progress.
+    pub(super) fn repeat_check(&mut self, file: FileId, id: SegmentId) {
+        if self.checks.iter().all(|it| it.file != file) {
+            self.request_check(file, id);
+        }
+    }
+
     /// Schedules a check of the live records of a corrupt file.
     pub(super) fn request_check(&mut self, file: FileId, id: SegmentId) {
         self.checks.retain(|it| it.file != file);

@@ -136,6 +136,8 @@ struct Job {
     is_urgent: bool,
     /// True if some bytes were unreadable, which may have held a needed record.
     has_skipped: bool,
+    /// True if it only finds out whether a damaged file is readable, and copies nothing.
+    is_dry_run: bool,
     /// When the dead data was last measured.
     measured_at: Instant,
     /// Length of the chunk that was last requested, in bytes.
@@ -241,6 +243,7 @@ impl<D: Disk> FileStorage<D> {
         while let Some(mut job) = self.compaction.job.take().or_else(|| self.next_job()) {
             let continues = self.step_compaction(&mut job);
             match job.stage {
+                Stage::Done if job.is_dry_run => self.finish_dry_run(&job),
                 Stage::Done => self.mark_emptied(&job),
                 Stage::Abandoned => self.compaction.abandoned.push(job.file),
                 _ => self.compaction.job = Some(job),
@@ -309,6 +312,10 @@ impl<D: Disk> FileStorage<D> {
             self.scrub.request_check(job.file, job.segment);
         }
         if job.has_skipped || file.live_bytes != 0 {
+            file.damage.is_readable = Some(false);
+            if file.damage.has_bad_blocks {
+                self.start_retry_timer();
+            }
             return;
         }
         file.state = FileState::Emptied;
@@ -440,6 +447,7 @@ impl<D: Disk> FileStorage<D> {
             offset: DATA_START,
             is_urgent: true,
             has_skipped: false,
+            is_dry_run: false,
             measured_at: self.log.now(),
             chunk_bytes: 0,
             probe: None,
@@ -590,7 +598,12 @@ impl<D: Disk> FileStorage<D> {
                 at = self.skip_record(job, &bytes[..end], at);
                 continue;
             };
-            match self.copy_record(job, &record, size_u32(job.offset + at)) {
+            let offset = size_u32(job.offset + at);
+            match if job.is_dry_run {
+                CopyOutcome::Done
+            } else {
+                self.copy_record(job, &record, offset)
+            } {
                 CopyOutcome::Done => {}
                 CopyOutcome::Retry => {
                     job.stage = Stage::Copying { bytes, at, end };

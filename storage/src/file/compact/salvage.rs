@@ -7,8 +7,9 @@
 //! - A tombstone is still effective through the table of contents, but cannot be copied without its
 //!   key. The older segments are compacted instead, after which it shadows nothing.
 //!
-//! An error of the disk may end at any time. A file is therefore tried again, at growing intervals, after an outage or
-//! once a record on a bad block has been read.
+//! An error of the disk may end at any time. The records on bad blocks are therefore read again at growing intervals.
+//! A file is tried again once such a read succeeds, and after an outage. On a full disk, a dry run first shows that
+//! its copies will free it.
 
 use std::time::Duration;
 
@@ -37,6 +38,10 @@ pub(super) struct Retry {
 impl<D: Disk> FileStorage<D> {
     pub(in crate::file) fn schedule_retry(&mut self, file: FileId) {
         self.log.file_mut(file).damage.awaits_retry = true;
+        self.start_retry_timer();
+    }
+
+    pub(super) fn start_retry_timer(&mut self) {
         let Retry { due_at, interval } = &mut self.compaction.retry;
         due_at.get_or_insert(self.log.now() + RETRY_INTERVAL_MIN.max(*interval));
     }
@@ -48,10 +53,15 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         let mut has_found = false;
-        for file in self.log.files.iter_mut().flatten().filter(|it| it.state == FileState::Damaged)
-        {
-            if std::mem::take(&mut file.damage.awaits_retry) {
-                file.damage.is_salvaged = false;
+        let damaged = self.log.numbered_files().filter(|(_, it)| it.state == FileState::Damaged);
+        for file in damaged.map(|(file, _)| file).collect::<Vec<_>>() {
+            let FileMeta { id, damage, live_bytes, .. } = self.log.file_mut(file);
+            damage.is_salvaged &= !std::mem::take(&mut damage.awaits_retry);
+            if !damage.is_salvaged {
+                damage.is_readable.take_if(|it| !*it);
+                has_found |= damage.is_readable.is_none();
+            } else if damage.has_bad_blocks && *live_bytes > 0 {
+                self.scrub.repeat_check(file, *id);
                 has_found = true;
             }
         }
@@ -99,17 +109,30 @@ impl<D: Disk> FileStorage<D> {
             |it: &FileMeta| it.id == oldest_segments.oldest() && it.state == FileState::Sealed;
         let mut damaged =
             self.log.numbered_files().filter(|(_, it)| it.state == FileState::Damaged);
-        let chosen = damaged.find_map(|(file, meta)| {
-            let own = candidate((file, meta));
+        let job = |chosen| Job { is_urgent: false, ..self.new_job(chosen) };
+        damaged.find_map(|(file, meta)| {
+            let (own, damage) = (candidate((file, meta)), meta.damage);
             match meta.live_bytes {
-                0 if own.retained == 0 => Some(own),
-                _ if !meta.damage.is_salvaged => self.can_afford(&own).then_some(own),
+                0 if own.retained == 0 => Some(job(own)),
+                _ if !damage.is_salvaged && self.can_afford(&own) => Some(job(own)),
+                _ if !damage.is_salvaged && damage.is_readable.is_none() => {
+                    Some(Job { is_dry_run: true, ..job(own) })
+                }
                 _ if self.log.is_short() => None,
-                0 => self.log.numbered_files().find(|(_, it)| is_oldest(it)).map(candidate),
+                0 => {
+                    self.log.numbered_files().find(|(_, it)| is_oldest(it)).map(candidate).map(job)
+                }
                 _ => None,
             }
-        })?;
-        Some(Job { is_urgent: false, ..self.new_job(chosen) })
+        })
+    }
+
+    /// A file that is readable again competes for the space of a full disk like an intact one.
+    pub(super) fn finish_dry_run(&mut self, job: &Job) {
+        self.log.file_mut(job.file).damage.is_readable = Some(!job.has_skipped);
+        if job.has_skipped {
+            self.start_retry_timer();
+        }
     }
 
     /// The copies may not free the file, so on a full disk they may take only half of the reserve.

@@ -44,7 +44,8 @@ impl<D: Disk> FileStorage<D> {
                 FileState::Active => {
                     u64::from(file.data_end).saturating_sub(DATA_START as u64 + retained)
                 }
-                FileState::Sealing | FileState::Sealed => {
+                FileState::Damaged if file.damage.is_readable != Some(true) => continue,
+                FileState::Sealing | FileState::Sealed | FileState::Damaged => {
                     gain(file, retained, !self.log.awaits_admitted())
                 }
                 _ => continue,
@@ -93,7 +94,8 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns a lower bound on the writable space that the rest of the running job adds.
     pub(super) fn expected_bytes(&self) -> u64 {
-        let file = self.compaction.job.as_ref().map(|job| self.log.file(job.file));
+        let file =
+            self.compaction.job.iter().find(|it| !it.is_dry_run).map(|job| self.log.file(job.file));
         file.filter(|file| file.state != FileState::Active && self.log.is_short()).map_or(0, |it| {
             capacity(it).saturating_sub(copy_bytes(it, it.compacted_bytes() + it.tombstone_bytes))
         })

@@ -60,6 +60,8 @@ pub(in crate::file) struct FileDamage {
     pub(in crate::file) has_bad_blocks: bool,
     /// True if compaction will try the file again, because an error of the disk may have ended.
     pub(in crate::file) awaits_retry: bool,
+    /// Whether compaction can read all records and so free the file, if that is known.
+    pub(in crate::file) is_readable: Option<bool>,
 }
 
 /// The in-memory metadata of a WAL file.
@@ -432,6 +434,7 @@ impl<D: Disk> Wal<D> {
 
     /// Marks a sealed file as damaged, also for later runs.
     pub(in crate::file) fn mark_damaged(&mut self, file: FileId) {
+        self.file_mut(file).damage.is_readable.take_if(|it| *it);
         if self.file(file).state == FileState::Sealed {
             self.file_mut(file).state = FileState::Damaged;
             self.ledger.request_write();

@@ -164,8 +164,10 @@ fn block_that_recovers_leaves_no_damage() {
     let (before, (file, _)) = (versions(&fx), fx.location_of(&key(3)));
     run_for(&mut fx, 2 * INTERVAL);
     assert_ne!(versions(&fx), before);
+    // No later pass reads the records again.
+    fx.store.scrub = Scrub::new(Duration::ZERO);
     disk.restore_blocks(file);
-    run_for(&mut fx, 3 * INTERVAL);
+    run_for(&mut fx, 6 * INTERVAL);
     assert_eq!((fx.stats().damaged_file_count, versions(&fx)), (0, before));
     fx.assert_contents(&model);
 }
