@@ -106,8 +106,16 @@ impl Index {
         put_and_verify(store, key, to_sealed_toml(self).as_bytes())
     }
 
-    /// Fails unless the store still has the copy that was saved last.
-    pub(super) fn check_saved(&self, store: &dyn Store) -> StoreResult<()> {
+    /// Saves the index, and then looks again for the parts and files that seemed to be missing. A store that is not
+    /// mounted looks empty, so only one that has just taken a write is believed. The caller saves the result.
+    pub(super) fn confirm(&mut self, store: &dyn Store) -> StoreResult<()> {
+        self.save(store)?;
+        self.adopt_listed(store)?;
+        let unverified = self.files.iter().filter(|(_, it)| it.state == FileState::Unverified);
+        let keys = unverified.map(|(key, _)| key).filter(|key| self.needs(key));
+        for key in keys.cloned().collect::<Vec<_>>() {
+            self.verify(store, &key)?;
+        }
         if Self::load(store, &self.owner)?.generation == self.generation {
             return Ok(());
         }
@@ -282,24 +290,21 @@ impl Index {
         Ok(())
     }
 
-    /// Reads back the least recently verified files and the unverified ones, once for each new snapshot.
+    /// Reads back the least recently verified files, once for each new snapshot.
     pub(super) fn scrub(&mut self, store: &dyn Store, id: &SnapshotId) -> StoreResult<()> {
         if self.scrubbed.as_ref() >= Some(id) {
             return Ok(());
         }
-        let needed = self.files.iter().filter(|(key, _)| self.needs(key));
+        let needed = self.files.iter().filter(|(key, it)| it.is_verified() && self.needs(key));
         let mut files: Vec<_> = needed.map(|(key, it)| (it.state, key.clone())).collect();
         files.sort_unstable();
         let (mut count_left, mut bytes) = (files.len().div_ceil(SCRUB_RATIO), 0);
-        for (state, key) in files {
-            if state == FileState::Released || (count_left == 0 && bytes >= SCRUB_BYTES_MIN) {
+        for (_, key) in files {
+            if count_left == 0 && bytes >= SCRUB_BYTES_MIN {
                 break;
             }
-            let read_bytes = self.verify(store, &key)?.unwrap_or(0);
-            if state != FileState::Unverified {
-                count_left = count_left.saturating_sub(1);
-                bytes += read_bytes.max(REQUEST_BYTES);
-            }
+            count_left = count_left.saturating_sub(1);
+            bytes += self.verify(store, &key)?.unwrap_or(0).max(REQUEST_BYTES);
         }
         self.scrubbed = Some(id.clone());
         Ok(())

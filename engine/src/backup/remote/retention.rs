@@ -44,10 +44,7 @@ pub(super) fn prune(
         index.files.remove(&part.manifest_key());
         removed.push(part.id);
     }
-    // A store that is not mounted looks empty. The parts are therefore sought again once it has taken a write.
-    index.save(store)?;
-    index.adopt_listed(store)?;
-    index.check_saved(store)?;
+    index.confirm(store)?;
     if !index.unknown.is_empty() {
         return Err(describe_unknown(&index));
     }

@@ -84,6 +84,7 @@ pub(super) fn upload_part(
     index.reconcile(store)?;
     index.verify_unlisted(store)?;
     index.scrub(store, id)?;
+    index.confirm(store)?;
     index.save(store)?;
     set_registered(store, owner, true)?;
     let mut upload = Upload { store, local, index, sent_bytes: 0, unsaved_count: 0 };

@@ -363,7 +363,9 @@ impl UploadWorker {
                 for id in removed {
                     tracing::info!(%id, "removed an old snapshot from the remote store");
                 }
-                None
+                // The cleanup has also read back the doubtful files.
+                let reason = self.check_store().err()?;
+                self.record_failure("cannot check uploaded snapshots", &reason)
             }
             Err(reason) => self.record_failure("cannot remove old uploaded snapshots", &reason),
         }

@@ -136,8 +136,10 @@ fn missing_mount_costs_no_backup() {
         let store = Memory::open();
         store.state().files = before.state().files.clone();
         store.state().unmounted = start..start + len;
-        let _ = round(&store, 3, "cd");
+        let first_try = round(&store, 3, "cd");
         store.state().unmounted = 0..0;
+        first_try.or_else(|_| round(&store, 3, "cd")).unwrap();
+        assert_eq!(store.intact_cuts(""), [1, 2, 3], "calls {start} to {}", start + len);
         round(&store, 4, "de").unwrap();
         assert_eq!(store.intact_cuts(""), [1, 2, 4], "calls {start} to {}", start + len);
     }
