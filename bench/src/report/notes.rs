@@ -413,8 +413,12 @@ fn miss_finding(setup: &Setup, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let is_expected = workload.ttl_seconds.is_some()
         || workload.is_replayed
         || workload.mix.iter().any(causes_misses);
-    let code = if is_expected { NoteCode::ExpectedMisses } else { NoteCode::MissingKeys };
-    let text = if is_expected {
+    let are_most = run.missing_keys > run.requests / 4 * 3;
+    let code =
+        if is_expected && !are_most { NoteCode::ExpectedMisses } else { NoteCode::MissingKeys };
+    let text = if is_expected && are_most {
+        "Most requests found nothing, which is cheaper. Check that they name keys that exist."
+    } else if is_expected {
         "Some requests found no key because keys expire, are deleted or have not been written yet."
     } else if row.preparation.loading.is_some() {
         "Some requests found no key although all were loaded: the target has evicted or lost keys."

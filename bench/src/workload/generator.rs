@@ -111,8 +111,8 @@ pub struct Generator {
     renderer: Renderer,
     /// The collections that follow the strings, if the generator loads keys.
     loaded_collections: Vec<Collection>,
-    /// The number of tags, if it loads strings whose names start with one.
-    loaded_tag_count: Option<u64>,
+    /// The start of the names of the strings that it loads.
+    loaded_prefix: Option<super::command::KeyPrefix>,
     tagged_key: Vec<u8>,
     trace: Option<Arc<Trace>>,
     values: ValuePool,
@@ -175,7 +175,7 @@ impl Generator {
         let keys = KeySource::Sequence { next: keys.start, keys };
         let strings = Self::new(workload, keys, Mix::from_read_share(0.0), partition, stream);
         let loaded_collections = workload.collections.clone();
-        Self { loaded_collections, loaded_tag_count: workload.key_tag_count(), ..strings }
+        Self { loaded_collections, loaded_prefix: workload.key_prefix(), ..strings }
     }
 
     fn new(
@@ -201,7 +201,7 @@ impl Generator {
             commands: workload.commands.clone(),
             renderer: Renderer::new(workload),
             loaded_collections: Vec::new(),
-            loaded_tag_count: None,
+            loaded_prefix: None,
             tagged_key: Vec::new(),
             trace: workload.trace.clone(),
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
@@ -270,8 +270,10 @@ impl Generator {
             Some(trace) => (trace.key(key_index), trace.database(key_index)),
             None => (self.key.format(key_index), None),
         };
-        let key =
-            with_tag(key, self.loaded_tag_count.map(|it| key_index % it), &mut self.tagged_key);
+        let key = self
+            .loaded_prefix
+            .as_ref()
+            .map_or(key, |it| it.apply(key_index, key, &mut self.tagged_key));
         let (encoded, command_count) = match self.trace.as_ref().zip(spec.step) {
             // A request has far fewer than 2^32 commands.
             _ if generated_count > 0 => (&self.encoded[..], generated_count as u32),
@@ -334,8 +336,8 @@ impl Generator {
             None => self.key.format(spec.key_index),
         };
         let Operation::Command(index) = spec.operation else {
-            let tag = self.loaded_tag_count.map(|it| spec.key_index % it);
-            return with_tag(key, tag, &mut self.tagged_key);
+            let prefix = self.loaded_prefix.as_ref();
+            return prefix.map_or(key, |it| it.apply(spec.key_index, key, &mut self.tagged_key));
         };
         let choices = Choices { key_index: spec.key_index, key, value_id: spec.value_id };
         self.renderer.routing_key(&self.commands[usize::from(index)], choices, &mut self.values)
@@ -382,14 +384,6 @@ impl Generator {
             row.extend_from_slice(self.key.format(key));
         }
     }
-}
-
-/// Returns the name that `{tag:COUNT}{key}` has, or `key` itself without a tag.
-#[inline]
-fn with_tag<'a>(key: &'a [u8], tag: Option<u64>, buffer: &'a mut Vec<u8>) -> &'a [u8] {
-    let Some(tag) = tag else { return key };
-    *buffer = [b"{", itoa::Buffer::new().format(tag).as_bytes(), b"}", key].concat();
-    buffer
 }
 
 /// Returns the collection and its key for an index into all keys to load, unless that is a string.

@@ -106,17 +106,17 @@ impl Workload {
         self.key_count + self.collections.iter().map(|it| it.key_count).sum::<u64>()
     }
 
-    /// Returns the number of tags if all requests put one of those before the numbered keys.
-    fn key_tag_count(&self) -> Option<u64> {
-        let mut counts = self.mix.operations().filter_map(|it| match it {
+    /// Returns what all requests put before the numbered keys, if that is the same.
+    fn key_prefix(&self) -> Option<command::KeyPrefix> {
+        let mut prefixes = self.mix.operations().filter_map(|it| match it {
             Operation::Command(index) => {
                 let command = &self.commands[usize::from(index)];
-                command.uses_keys().then(|| command.key_tag_count())
+                command.uses_keys().then(|| command.key_prefix())
             }
             _ => Some(None),
         });
-        let first = counts.next()?;
-        first.filter(|_| self.trace.is_none() && counts.all(|it| it == first))
+        let first = prefixes.next()?;
+        first.clone().filter(|_| self.trace.is_none() && prefixes.all(|it| it == first))
     }
 
     /// Returns a generator of one [`Operation::Set`] per key of `keys`, in order. It wraps around

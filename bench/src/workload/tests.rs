@@ -90,13 +90,21 @@ fn loaded_collections_are_routed_by_their_keys() {
 
 #[test]
 fn loaded_keys_have_the_tags_of_their_readers() {
-    let line = "--keys 3 --key-size 5 --mix it=1 --command 'it=MGET {tag:2}{key} {tag:2}{key2}'";
-    let workload = parse_measure("in-core", line).workload.workload().unwrap();
-    let mut generator = workload.load_requests(0..workload.load_count());
-    for expected in ["{0}key:0", "{1}key:1", "{0}key:2"] {
-        let spec = generator.next_spec();
-        assert_eq!(generator.key(spec), expected.as_bytes());
-        assert_eq!(generator.build_request(spec).key, expected.as_bytes());
+    for (prefix, starts) in [
+        ("{tag:2}", ["{0}", "{1}", "{0}"]),
+        ("{tag:2}:", ["{0}:", "{1}:", "{0}:"]),
+        ("{tag}", ["{tag}"; 3]),
+    ] {
+        let line = format!(
+            "--keys 3 --key-size 5 --mix it=1 --command 'it=MGET {prefix}{{key}} {prefix}{{key2}}'"
+        );
+        let workload = parse_measure("in-core", &line).workload.workload().unwrap();
+        let mut generator = workload.load_requests(0..workload.load_count());
+        for (index, start) in starts.into_iter().enumerate() {
+            let (spec, expected) = (generator.next_spec(), format!("{start}key:{index}"));
+            assert_eq!(generator.key(spec), expected.as_bytes());
+            assert_eq!(generator.build_request(spec).key, expected.as_bytes());
+        }
     }
 }
 

@@ -26,6 +26,22 @@ use super::CollectionType;
 
 pub(super) use render::{Choices, Renderer};
 
+/// The start of an argument such as `{tag:64}:{key}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct KeyPrefix {
+    tag_count: Option<u64>,
+    text: String,
+}
+
+impl KeyPrefix {
+    /// Returns the whole argument for the key with this index.
+    pub(super) fn apply<'a>(&self, index: u64, key: &[u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
+        let tag = self.tag_count.map(|count| format!("{{{}}}", index % count)).unwrap_or_default();
+        *buffer = [tag.as_bytes(), self.text.as_bytes(), key].concat();
+        buffer
+    }
+}
+
 /// One or more commands with placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CustomCommand {
@@ -89,12 +105,21 @@ impl CustomCommand {
         self.segments().any(|it| matches!(it, Segment::Key { .. }))
     }
 
-    /// Returns the number of tags if each of the numbered keys directly follows a tag.
-    pub(super) fn key_tag_count(&self) -> Option<u64> {
+    /// Returns what precedes the numbered keys, if that is the same for all of them.
+    pub(super) fn key_prefix(&self) -> Option<KeyPrefix> {
         let is_key = |it: &Segment| matches!(it, Segment::Key { .. });
-        let mut keys = self.commands.iter().flatten().filter(|it| it.iter().any(is_key));
-        keys.all(|it| matches!(it[..], [Segment::Tag, Segment::Key { .. }]))
-            .then_some(self.tag_count)
+        let keys = self.commands.iter().flatten().filter(|it| it.iter().any(is_key));
+        let mut prefixes = keys.map(|argument| {
+            let tag_count = (argument[0] == Segment::Tag).then_some(self.tag_count);
+            let text = match &argument[tag_count.iter().len()..] {
+                [Segment::Key { .. }] => String::new(),
+                [Segment::Literal(text), Segment::Key { .. }] => text.clone(),
+                _ => return None,
+            };
+            Some(KeyPrefix { tag_count, text })
+        });
+        let first = prefixes.next()?;
+        first.clone().filter(|_| prefixes.all(|it| it == first))
     }
 
     /// Returns the types of the collections that the commands refer to.
