@@ -228,7 +228,8 @@ pub enum Command<'a> {
     },
     /// The effect of a closure that ran on the origin. If all `reads` still have their versions,
     /// `writes` are applied. Otherwise the current records are returned, which ends the group unless
-    /// the closure only reads. [`Version::MAX`] marks a key that the origin has not read yet.
+    /// the closure only reads. [`Version::MAX`] marks a key that the origin has not read yet. A read with a value
+    /// ignores the expiry of its key as long as the slot stays reserved.
     Conditional {
         is_read_only: bool,
         #[rkyv(with = Nested)]

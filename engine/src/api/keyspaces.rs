@@ -129,6 +129,11 @@ impl Catalog {
     }
 }
 
+/// Returns the prefix of a keyspace in the value of the catalog key.
+pub(super) fn prefix_in(catalog: &[u8], name: &str) -> Option<Vec<u8>> {
+    Catalog::find_prefix(catalog, name)
+}
+
 fn keyspace_error(reason: &str) -> Error {
     Error::Keyspace(reason.into())
 }

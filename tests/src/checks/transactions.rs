@@ -49,6 +49,7 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
         check_slow_transaction(&store, &stores[(index + 1) % stores.len()], &prefix);
         check_changing_results(&store, &prefix);
         check_times(&store, &prefix);
+        check_expiring_reads(&store, &prefix);
         check_long_transaction(&store, &prefix);
     }
 }
@@ -205,4 +206,23 @@ fn check_long_transaction(store: &Blocking, prefix: &str) {
         assert_eq!((store.transaction(work), attempt_count.get()), (result.clone(), 1));
         assert_eq!(store.get_many(&keys), Ok(vec![expected; keys.len()]));
     }
+}
+
+/// A transaction commits although a key that it has read expires during each attempt.
+fn check_expiring_reads(store: &Blocking, prefix: &str) {
+    let (lease, attempt_count) = (format!("{prefix}lease"), Cell::new(0));
+    let work = async |tx: Transaction| {
+        let number = attempt_count.replace(attempt_count.get() + 1);
+        if number == 10 * ROUND_COUNT {
+            return Err(Error::Interrupted);
+        }
+        let expires_at = SystemTime::now() + Duration::from_millis(100);
+        let options = SetOptions::default().with_expiry(Expiry::At(expires_at.into()));
+        store.handle().set_with(&lease, "held", options).await?;
+        tx.get(&lease).await?;
+        wait_for("the expiry", || SystemTime::now() > expires_at + Duration::from_millis(20));
+        tx.exists(format!("{prefix}order{number}")).await?;
+        tx.set(format!("{prefix}order{number}"), "placed").await
+    };
+    assert_eq!(store.transaction(work), Ok(()));
 }

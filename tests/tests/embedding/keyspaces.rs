@@ -165,14 +165,46 @@ fn drop_on_one_node_holds_on_another() {
 }
 
 /// With this option, a transaction locks the slot of the catalog.
+fn open_with_one_slot(directory: &std::path::Path) -> Engine {
+    let builder = Engine::builder().storage("memory").data(directory);
+    let builder = builder.set("database_0", "single").unwrap().set("replicas", "1").unwrap();
+    let address = gridkv_net::free_address([127, 0, 0, 1].into()).unwrap();
+    builder.cluster(address).open().unwrap()
+}
+
+#[test]
+#[ignore = "slow"]
+fn retry_notices_a_drop_before_its_locks() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = open_with_one_slot(directory.path());
+    let (store, table) = (engine.handle().blocking(), Keyspace::in_keyspace("space"));
+    wait_for("the node takes writes", || table.set(&store, "old", "v").is_ok());
+    let attempt_count = std::cell::Cell::new(0);
+    let work = async |tx: gridkv::Transaction| {
+        let number = attempt_count.replace(attempt_count.get() + 1);
+        let mut first = std::pin::pin!(tx.get("contended"));
+        let early = futures_lite::future::poll_once(&mut first).await;
+        if number == 1 {
+            store.handle().drop_keyspace("space").await?;
+        }
+        if early.is_none() {
+            first.await?;
+        }
+        let old = table.get(&tx, "old").await?;
+        if number == 0 {
+            store.handle().set("contended", "changed").await?;
+        }
+        table.set(&tx, "new", "v").await.map(|()| old)
+    };
+    assert_eq!(store.transaction(work), Ok(None));
+    assert_eq!(table.get(&store, "new"), Ok(Some("v".into())));
+}
+
 #[test]
 #[ignore = "slow"]
 fn transaction_does_not_wait_for_its_catalog() {
     let directory = tempfile::tempdir().unwrap();
-    let builder = Engine::builder().storage("memory").data(directory.path());
-    let builder = builder.set("database_0", "single").unwrap().set("replicas", "1").unwrap();
-    let address = gridkv_net::free_address([127, 0, 0, 1].into()).unwrap();
-    let engine = builder.cluster(address).open().unwrap();
+    let engine = open_with_one_slot(directory.path());
     let store = engine.handle().blocking().with_timeout(gridkv_tests::DEADLINE);
     store.wait(engine.handle().wait_ready()).unwrap();
     let tables = ["first", "second"].map(Table::<String, u64>::in_keyspace);

@@ -93,7 +93,8 @@ impl<H: Host> SlotDriver<'_, H> {
         execution.has_task = is_suspended;
         let Execution { version, is_blocked, count, .. } = *execution;
         let is_first = count == 0 && !self.is_shared;
-        Some(Step { slot: self.slot, version, is_first, is_lookahead: is_blocked })
+        let is_reserved = is_first && self.work.reservation.is_some();
+        Some(Step { slot: self.slot, version, is_first, is_lookahead: is_blocked, is_reserved })
     }
 
     /// Counts a command of the group `index`.

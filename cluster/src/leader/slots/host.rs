@@ -374,6 +374,8 @@ pub struct Step {
     pub is_first: bool,
     /// True if it only requests its records, because an earlier command has to wait.
     pub is_lookahead: bool,
+    /// True if the slot has been reserved for this command, so that no other has run since its origin's last.
+    pub is_reserved: bool,
 }
 
 /// The effect of a command on its batch.

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::{or, pending};
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Version, WallTime};
+use gridkv_core::commands::embedded::output::FromOutput as _;
 use gridkv_core::commands::embedded::strings::StringRead;
 use gridkv_core::commands::embedded::transaction::interactive::{Connection, Patience};
 use gridkv_core::commands::embedded::transaction::{
@@ -32,7 +33,7 @@ use gridkv_core::exec::job::Access;
 use gridkv_storage::Record;
 
 use crate::api::handle::Handle;
-use crate::api::keyspaces::CATALOG_KEY;
+use crate::api::keyspaces::{CATALOG_KEY, prefix_in};
 use crate::api::operations::reply::Request;
 use crate::clock::wall_time;
 use crate::runtime::mailbox::Message;
@@ -96,6 +97,8 @@ pub(super) struct Attempt {
     overrun: Option<Overrun>,
     /// The names of the keyspaces that it or an earlier attempt has used, with their prefixes.
     keyspaces: Vec<(Arc<str>, Vec<u8>)>,
+    /// The entry of [`Attempt::read_catalog`] in the log, and its position.
+    catalog_read: Option<(usize, Arc<LoggedCall>)>,
 }
 
 /// Counts a transaction in [`Node::overrun_transaction_count`].
@@ -180,6 +183,7 @@ impl Attempt {
             has_only_probe: false,
             overrun: None,
             keyspaces: Vec::new(),
+            catalog_read: None,
         }
     }
 
@@ -227,7 +231,6 @@ impl Attempt {
             let probe = Call::new(StringRead::Exists, first.call.key()).made_at(wall_time());
             let core = self.handle.node().layout.core_of(self.handle.token_of(probe.key()));
             // An error that lasts is reported by the first call of the application.
-            let _ = self.has_dropped_keyspace().await;
             let _ = self.dispatch(core, Action::Call(probe)).await;
             self.has_only_probe = true;
         }
@@ -256,6 +259,11 @@ impl Attempt {
                 if self.locks_catalog() {
                     self.release_locks();
                 }
+                // Creating the keyspace changes the catalog, which the next check reads again.
+                if let Some(at) = self.catalog_position() {
+                    self.release_locks();
+                    self.log.remove(at);
+                }
                 let prefix = self.handle.keyspace_prefix(&name, Effect::Produce).await?;
                 self.keyspaces.push((Arc::clone(&name), prefix.clone()));
                 prefix
@@ -270,10 +278,6 @@ impl Attempt {
         if call.operation().is_deferrable() {
             return self.run_call(call).await;
         }
-        // Once this call has taken the locks, the catalog cannot be read.
-        if self.is_beside_catalog(&call) && self.has_dropped_keyspace().await? {
-            return Ok(Err(Conflict));
-        }
         let unchecked = Unchecked { len: self.log.len(), attempt: self };
         let result = unchecked.attempt.run_call(call).await;
         let is_outdated = unchecked.attempt.has_dropped_keyspace().await?;
@@ -283,8 +287,18 @@ impl Attempt {
 
     /// Forgets the keyspaces if one of them has been dropped.
     async fn has_dropped_keyspace(&mut self) -> Result<bool, Error> {
-        if !self.uses_keyspaces() || self.locks_catalog() {
+        if !self.uses_keyspaces() {
             return Ok(false);
+        }
+        if self.locks_catalog() {
+            let Ok(catalog) = self.read_catalog().await? else { return Ok(true) };
+            let catalog = Option::<Vec<u8>>::from_output(catalog)?.unwrap_or_default();
+            let is_dropped =
+                |(name, prefix): &(Arc<str>, _)| prefix_in(&catalog, name).as_ref() != Some(prefix);
+            if self.keyspaces.iter().any(is_dropped) {
+                self.keyspaces.clear();
+            }
+            return Ok(!self.uses_keyspaces());
         }
         for (name, prefix) in &self.keyspaces {
             if self.handle.keyspace_prefix(name, Effect::Consume).await? != *prefix {
@@ -295,16 +309,34 @@ impl Attempt {
         Ok(false)
     }
 
-    /// Returns true if the locks of a call include the catalog. In a cluster, they cover its slot.
-    fn is_beside_catalog(&self, call: &Call) -> bool {
-        let slot_of = |key| self.handle.token_of(key).slot();
-        self.handle.is_replicated() && slot_of(call.key()) == slot_of(CATALOG_KEY.as_bytes())
+    /// Reads the catalog as a call of the attempt, unless that has been done.
+    async fn read_catalog(&mut self) -> Checked<Output> {
+        if let Some(Expected::Result(result)) =
+            self.catalog_position().map(|at| &self.log[at].expected)
+        {
+            return result.clone().map(Ok);
+        }
+        let call = Call::new(StringRead::Get, CATALOG_KEY.as_bytes());
+        let result = self.send(Action::Call(call)).await;
+        if matches!(result, Ok(Ok(_))) {
+            self.catalog_read = self.log.last().map(|it| (self.log.len() - 1, Arc::clone(it)));
+        }
+        result
     }
 
-    /// Returns true if the catalog can neither change nor be read, because of this attempt's locks.
+    /// Returns the position of that call, unless it has been removed from the log.
+    fn catalog_position(&self) -> Option<usize> {
+        let (at, logged) = self.catalog_read.as_ref()?;
+        Arc::ptr_eq(self.log.get(*at)?, logged).then_some(*at)
+    }
+
+    /// Returns true if only this attempt can read the catalog. In a cluster, its locks cover a whole slot.
     fn locks_catalog(&mut self) -> bool {
-        self.job.as_mut().is_some_and(|it| !it.connection().has_ended())
-            && self.log.first().is_some_and(|it| self.is_beside_catalog(&it.call))
+        let slot_of = |key: &[u8]| self.handle.token_of(key).slot();
+        self.handle.is_replicated()
+            && self.job.as_mut().is_some_and(|it| !it.connection().has_ended())
+            && self.log.first().map(|it| slot_of(it.call.key()))
+                == Some(slot_of(CATALOG_KEY.as_bytes()))
     }
 
     /// Returns true if a call may need more than [`Attempt::run_at_once`] to be valid.

@@ -32,8 +32,9 @@ const YIELD_COUNT_MAX: usize = 1_024;
 /// `set` and [`Queue::push`](crate::Queue::push) return at once, and run with the next call or the commit.
 /// If one of them fails, so do those. The version that `set_with` returns is valid only within the attempt.
 ///
-/// Expiries and delays count from their call, not from the commit. While a transaction holds locks, it judges
-/// expiry by the time at which it took them, like a script. Any use of a keyspace creates it, even if the transaction fails.
+/// Expiries and delays count from their call, not from the commit. For a transaction that holds locks, an expiry
+/// is a deletion that waits for them, so two keys with the same expiry time can disappear one after the other. Any use
+/// of a keyspace creates it, even if the transaction fails.
 ///
 /// # Errors
 ///

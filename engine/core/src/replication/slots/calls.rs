@@ -307,6 +307,8 @@ impl SlotRequest {
     /// Passes records to the task, and packs what it needs next, or its effect.
     fn step_task(&mut self, view: &mut View, records: Records<'_>) {
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
+        // A transaction that outlasts an expiry would otherwise fail each time, because it keeps the key from being renewed.
+        let ignores_expiry = self.is_interactive().then_some(&[][..]);
         if let Some(mut remote) = self.remote.take() {
             // A step that has only paused has asked for the call's key, which it may have read earlier.
             if !std::mem::take(&mut remote.is_paused) {
@@ -324,7 +326,8 @@ impl SlotRequest {
                     pack_all(&mut writes, made.map(|it| it.mutation(Version::MAX)));
                     self.local_result =
                         output.err().map(|halt| Err(Box::new(halt.into_final_error())));
-                    reads = remote.reads;
+                    let made = Records::new(&remote.reads).iter();
+                    pack_all(&mut reads, made.map(|it| Mutation { value: ignores_expiry, ..it }));
                 }
                 Step::Waiting | Step::Paused | Step::Starved => {
                     let (wanted, query) = {
@@ -339,15 +342,9 @@ impl SlotRequest {
                     }
                     // The round trip renews a reservation, and lets other work run meanwhile.
                     remote.is_paused = wanted.is_empty();
-                    let own = remote.is_paused.then(|| self.request.key());
-                    pack_all(
-                        &mut reads,
-                        wanted
-                            .iter()
-                            .map(|it| &it.key[..])
-                            .chain(own)
-                            .map(|key| Mutation::new(key, None, Version::MAX)),
-                    );
+                    let own = Mutation::new(self.request.key(), ignores_expiry, Version::MAX);
+                    let wanted = wanted.iter().map(|it| Mutation::new(&it.key, None, Version::MAX));
+                    pack_all(&mut reads, wanted.chain(remote.is_paused.then_some(own)));
                     self.remote = Some(remote);
                 }
             }

@@ -107,7 +107,9 @@ impl SlotHost<'_> {
                     run_client(shards, attempt, is_resp3, (args, commands, buffer), reply)
                 }
                 Command::Conditional { reads, writes, .. } => {
-                    Conditional { token, reads, writes, buffer }.run(shards, attempt, reply)
+                    let is_reserved = step.is_reserved;
+                    Conditional { token, reads, writes, buffer, is_reserved }
+                        .run(shards, attempt, reply)
                 }
             };
             let view = shards.by_token(token);
@@ -180,6 +182,8 @@ struct Conditional<'a> {
     reads: Records<'a>,
     writes: Records<'a>,
     buffer: Option<&'a Bytes>,
+    /// See [`Step::is_reserved`].
+    is_reserved: bool,
 }
 
 /// Its large writes are made by a task, so that they can be committed in parts.
@@ -195,7 +199,8 @@ impl Conditional<'_> {
     ) -> Result<CommandOutcome<'static>> {
         let view = shards.by_token(self.token);
         // A small record costs several times its bytes.
-        if self.writes.bytes().len() > view.slice.piece_work() / 4 {
+        let is_large = self.writes.bytes().len() > view.slice.piece_work() / 4;
+        if is_large {
             let mut work = LargeConditional(self, view.batch.version().timestamp);
             match attempt.run(shards, self.token, &mut work, reply)? {
                 PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),
@@ -204,7 +209,9 @@ impl Conditional<'_> {
                 _ => {}
             }
         }
-        run_conditional(shards.by_token(self.token), self.reads, self.writes, reply)
+        // Large writes that have failed as a task must not be made in one step.
+        let command = Self { is_reserved: self.is_reserved && !is_large, ..*self };
+        run_conditional(shards.by_token(self.token), &command, reply)
     }
 }
 
@@ -253,18 +260,23 @@ fn write_backdated(
 /// Runs a [`Command::Conditional`] in one step. A conflict is reported as a reservation.
 fn run_conditional(
     view: &mut View,
-    reads: Records<'_>,
-    writes: Records<'_>,
+    &Conditional { reads, writes, is_reserved, .. }: &Conditional<'_>,
     reply: &mut Vec<u8>,
 ) -> Result<CommandOutcome<'static>> {
     let keys = reads.iter().map(|it| (it.key, Usage::Value));
     view.load_for_batch(keys.chain(writes.iter().map(|it| (it.key, Usage::Version))))?;
     let (mut is_current, mut has_conflict) = (true, false);
-    for Mutation { key, version: expected, .. } in reads.iter() {
-        // An expired value keeps its version, so an absent key must not be compared by that.
-        let absent = Mutation::new(key, None, Version::ZERO);
-        let found = view.read_in_batch(view.key(key), true)?;
-        let current = found.map_or(absent, |record| record.mutation(key));
+    for Mutation { key, value, version: expected, .. } in reads.iter() {
+        let ignores_expiry = is_reserved && value.is_some();
+        let held = if ignores_expiry { view.expired_version(view.key(key))? } else { None };
+        let current = match held.filter(|it| [*it, Version::MAX].contains(&expected)) {
+            Some(version) => Mutation::new(key, None, version),
+            None => {
+                // An expired value keeps its version, so an absent key must not be compared by that.
+                let absent = Mutation::new(key, None, Version::ZERO);
+                view.read_in_batch(view.key(key), true)?.map_or(absent, |it| it.mutation(key))
+            }
+        };
         current.pack(reply);
         is_current &= current.version == expected;
         has_conflict |= current.version != expected && expected != Version::MAX;

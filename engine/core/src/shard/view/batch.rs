@@ -419,6 +419,26 @@ impl View {
         })
     }
 
+    /// Returns the version of a leader's value that has expired, unless something else has removed it. Unlike a read,
+    /// this does not delete the value.
+    pub(crate) fn expired_version(&mut self, key: Key<'_>) -> Result<Option<Version>> {
+        if self.has_written(key) {
+            return Ok(None);
+        }
+        self.batch.check(key, true)?;
+        let shard = &mut self.source.store().shard;
+        let version = match shard.replica.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= shard.now) => {
+                record.version
+            }
+            Accepted::Expired(version, _) => version,
+            _ => return Ok(None),
+        };
+        let is_flushed = version.timestamp <= shard.flushed_at
+            || shard.replica.cutoffs().tombstone(key.bytes, version).is_some();
+        Ok((version.is_from_leader() && !is_flushed).then_some(version))
+    }
+
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
     /// with a slower clock can return it.
     pub(crate) fn read_in_batch(

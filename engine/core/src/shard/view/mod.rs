@@ -420,7 +420,11 @@ impl View {
     #[inline]
     pub(crate) fn check_tag(&self, key: &[u8]) -> Result<()> {
         match &self.key_scope {
-            KeyScope::Tag(tag) if **tag != *self.token_key.hash_tag(key) => {
+            // A transaction that has locked the slot of the keyspace catalog must read that itself.
+            KeyScope::Tag(tag)
+                if **tag != *self.token_key.hash_tag(key)
+                    && key != super::KEYSPACES_KEY.as_bytes() =>
+            {
                 Err(Error::WrongTag.into())
             }
             _ => Ok(()),

@@ -15,6 +15,7 @@
 //! (Prepare, Vote), which is the first phase of a two-phase commit. No step waits for a log: a crash is handled
 //! by the [recovery point](gridkv_storage::backend::RecoveryPoint) of the node.
 
+mod expiry;
 mod messages;
 mod owners;
 
@@ -152,6 +153,8 @@ pub(crate) struct Execution {
     /// True if it has started over because of expiry or eviction. Its cores then serve no other keys,
     /// and their time for expiry stands still. It can happen again only until a lowered memory limit is met.
     pub(crate) stops_time: bool,
+    /// The undeclared keys of an interactive job.
+    late_tokens: FxHashSet<Token>,
 }
 
 impl Execution {
@@ -189,6 +192,7 @@ impl Execution {
             copied_at: WallTime::EPOCH,
             changed_at: WallTime::EPOCH,
             stops_time: false,
+            late_tokens: FxHashSet::default(),
         });
         if let Some(lists) = lists {
             execution.set_lists(lists, shards);
@@ -452,9 +456,7 @@ impl Execution {
                 found => {
                     let found = Ok(found?);
                     if !is_hidden(&read.key) {
-                        let (record, now) = (found.iter().flatten().next(), shard.now());
-                        let changed_at = record.map_or(now, |it| it.changed_at(self.now, now));
-                        self.changed_at = self.changed_at.max(changed_at);
+                        self.on_copied(read.token, found.iter().flatten().next(), shard.now());
                     }
                     self.found_bytes += copy_bytes(&read, &found);
                     self.participant(core).found.push((read, found));
@@ -520,14 +522,12 @@ impl Execution {
         self.found_bytes = 0;
         // A further key may have expired together with one that still counts as live.
         if self.next_expiry <= self.changed_at && !self.stops_time {
-            self.stops_time = true;
-            return Ok(Next::Restart);
+            return Ok(self.restart_later());
         }
         let step = task.step(shards.by_token(token), &mut self.grant);
         // Eviction takes no locks, but ends when the writes do.
         if task.exchange().is_stale {
-            self.stops_time = true;
-            return Ok(Next::Restart);
+            return Ok(self.restart_later());
         }
         match step {
             Step::Paused => Err(shards.store(token).pause().into()),
@@ -579,6 +579,7 @@ impl Execution {
             // The lock of a key protects the hidden records that belong to it.
             if !is_hidden(&read.key) && self.add_key(read.token, shards) {
                 self.unlocked.push(read.token);
+                self.late_tokens.extend(self.is_interactive().then_some(read.token));
                 self.found_keys.push(Read::new(read.key(), Usage::Version));
             }
             self.visit(read.token, shards).wanted.push_back(read);
