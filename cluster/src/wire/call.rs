@@ -116,6 +116,8 @@ impl Report {
     pub const UNRELIABLE: &str = "its replicas cannot acknowledge writes at the moment";
     /// The condition of a node that serves no reads until it has fetched what it may have lost.
     pub const RECOVERING: &str = "it is recovering";
+    /// Accompanies [`Report::RECOVERING`] once the node serves some of its ranges.
+    pub const PARTLY_RECOVERED: &str = "it has recovered a part of its data";
     /// The condition of a node that is about to be stopped.
     pub const DRAINING: &str = "it is draining";
     /// The condition of a node whose disk has not completed a test write yet.
@@ -129,7 +131,7 @@ impl Report {
 
     /// Returns the problems that an operator should see on every member.
     pub fn lasting_problems(&self) -> impl Iterator<Item = &String> {
-        let transient = [Self::UNRELIABLE, Self::RECOVERING, Self::DRAINING, Self::DISK_SLOW];
+        let transient = [Self::UNRELIABLE, Self::PARTLY_RECOVERED, Self::DRAINING, Self::DISK_SLOW];
         self.problems.iter().filter(move |it| !transient.contains(&it.as_str()))
     }
 

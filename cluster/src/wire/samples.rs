@@ -313,7 +313,8 @@ fn samples() -> String {
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),
         ("frame", vec![frame]),
-        ("kept", vec![encode_durable_state(&topology())]),
+        // The checksum precedes the archive.
+        ("kept", vec![encode_durable_state(&topology()).split_off(16)]),
         ("request", requests().iter().map(Request::encode).collect()),
         ("answer", responses().iter().map(Response::encode).collect()),
         ("ask", peer_requests()),

@@ -185,6 +185,13 @@ impl Handle {
             health.writes_refused = has_no_writes.then(|| outage.clone());
             health.unready.push(outage);
             health.unready.extend_from_slice(&cluster.members);
+        } else if let count @ 1.. = cluster.incomplete_count {
+            health.unavailable_slot_count = count;
+            health.is_partly_available = is_sound && cluster.unrecovered_count < SLOT_COUNT;
+            health.unready.push(format!(
+                "too few replicas of up to {count} of {SLOT_COUNT} slots have recovered"
+            ));
+            health.unready.extend_from_slice(&cluster.members);
         }
         health.writes_refused = health.writes_refused.or_else(|| fullness_reason.clone());
         if !health.unready.is_empty() {
@@ -364,6 +371,10 @@ pub(crate) struct ClusterProblems {
     pub(crate) redundancy: Vec<String>,
     /// The slots that have no quorum of reachable replicas with working disks.
     pub(crate) unwritable_count: u16,
+    /// Those, and the slots whose quorum needs a member that is recovering.
+    pub(crate) incomplete_count: u16,
+    /// Like that, for the members that have recovered nothing yet.
+    pub(crate) unrecovered_count: u16,
 }
 
 struct CoreHealth {

@@ -181,6 +181,15 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
     }
     let quorums = handle.node().config.cluster.quorums();
     problems.unwritable_count = leaders.slot_counts(quorums, &BTreeSet::new()).failed;
+    let mut failed_without = |is_excluded: fn(&Report) -> bool| {
+        let excluded =
+            status.members.iter().filter(|it| reports.get(&it.id).is_some_and(is_excluded));
+        excluded.for_each(|it| leaders.exclude(NodeId(it.node)));
+        leaders.slot_counts(quorums, &BTreeSet::new()).failed
+    };
+    problems.unrecovered_count =
+        failed_without(|it| it.has(Report::RECOVERING) && !it.has(Report::PARTLY_RECOVERED));
+    problems.incomplete_count = failed_without(|it| it.has(Report::RECOVERING));
     let counts = leaders.replica_counts(quorums);
     if counts.min < counts.target {
         let keys = if counts.is_uniform { "every key has" } else { "some keys have" };

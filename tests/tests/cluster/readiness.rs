@@ -163,6 +163,13 @@ fn last_complete_replica_cannot_drain() {
     }
     cluster.members[0].wait_for_status("all members", |status| alive_count(status) == 3);
     cluster.admin(0, &["drain", "--wait", "0s"]).assert_failure("without a quorum");
+    let status = cluster.admin(0, &["status"]);
+    status.assert_code(2);
+    assert_contains(&status.stdout, &["have recovered", "n2: it is recovering"]);
+    // Without a second complete replica, the recovery cannot even start.
+    cluster.kill_and_detect(&[1, 2]);
+    cluster.members[1].start();
+    cluster.members[0].wait_until_unready("n2: it is recovering");
 }
 
 #[test]

@@ -453,8 +453,10 @@ fn password_that_would_be_ignored_is_refused() {
     std::fs::write(&file, options("third")).unwrap();
     program.signal(Signal::HUP);
     program.wait_for_line("configuration reload failed; nothing was changed");
-    let emptied = run_cli(&["--config", utf8(&file), "--password", ""]);
-    assert_contains(&error_line(&emptied), &["would remove"]);
+    for flag in ["--password", "--acl-file"] {
+        let emptied = run_cli(&["config", "--config", utf8(&file), flag, ""]);
+        assert_contains(&error_line(&emptied), &["would remove"]);
+    }
 }
 
 /// A named pipe stands for a file on a disk that hangs.

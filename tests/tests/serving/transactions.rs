@@ -259,6 +259,20 @@ fn queued_transactions_are_limited_per_tenant() {
     node.stop();
 }
 
+#[test]
+fn flushed_database_counts_no_expired_key() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    // The scan for expired keys may run between the two transactions.
+    for _ in 0..10 {
+        client.exec(&[&["SET", "old", "v", "PX", "1"]]);
+        let expires_at = std::time::SystemTime::now() + std::time::Duration::from_millis(3);
+        wait_for("the expiry", || std::time::SystemTime::now() > expires_at);
+        let replies = client.exec(&[&["FLUSHDB"], &["SET", "new", "v"], &["DBSIZE"]]);
+        assert_eq!(to_i64(&replies.expect("nothing is watched")[2]), 1);
+    }
+}
+
 /// Each transaction increments both keys, and a flush removes both together, so they are always
 /// equal.
 #[test]

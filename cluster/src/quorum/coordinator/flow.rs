@@ -391,6 +391,13 @@ impl Coordinator {
             && windows.any(|it| it.pace.is_too_slow_for(it.marked_bytes / seconds))
     }
 
+    /// Returns true if a peer has a backlog, and is working it off.
+    pub fn has_moving_backlog(&self, now: Instant) -> bool {
+        let mut windows = self.flow.windows.values();
+        windows
+            .any(|it| it.marked_bytes >= BACKLOG_BYTES_MIN && now <= it.advanced_at + SILENCE_MAX)
+    }
+
     /// Like [`Coordinator::is_link_slow`], for any peer.
     pub fn has_slow_link(&self, now: Instant) -> bool {
         self.flow.moved_at.values().any(|at| now < *at + MEMORY)

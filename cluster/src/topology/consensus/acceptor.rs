@@ -7,8 +7,12 @@
 //!   learned.
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::topology::{Change, DecodeError, Topology, decode_checked};
+
+/// Precedes the checksum at the start of a persisted state. An archive is read from its end, so 0.4.0 ignores both.
+const CHECKSUM_MARK: [u8; 8] = *b"gridkv#1";
 
 /// A Paxos ballot number. Higher ballots preempt lower ones.
 #[derive(
@@ -66,10 +70,17 @@ impl DurableState {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let bytes = rkyv::to_bytes::<rancor::Error>(self);
-        bytes.expect("writing into memory does not fail").to_vec()
+        let bytes = bytes.expect("writing into memory does not fail");
+        [&CHECKSUM_MARK, &xxh3_64(&bytes).to_le_bytes(), &bytes[..]].concat()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        if let Some((checksum, archive)) =
+            bytes.strip_prefix(&CHECKSUM_MARK).and_then(<[u8]>::split_first_chunk)
+            && *checksum != xxh3_64(archive).to_le_bytes()
+        {
+            return Err(DecodeError);
+        }
         decode_checked(bytes, Self::is_valid)
     }
 
@@ -182,5 +193,10 @@ mod tests {
             assert_eq!(DurableState::decode(&damaged.encode()), Err(DecodeError));
         }
         assert_eq!(DurableState::decode(&voted.encode()[1..]), Err(DecodeError));
+        for bit in 0..8 * voted.encode().len() {
+            let mut bytes = voted.encode();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(DurableState::decode(&bytes).ok().is_none_or(|it| it == voted), "bit {bit}");
+        }
     }
 }

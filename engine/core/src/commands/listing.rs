@@ -83,13 +83,16 @@ pub(crate) fn run(
         check_flush_mode(args)?;
         for database in Database::all().filter(|it| is_flushall || *it == database) {
             Listing::new(scope, database, args[0])?.remove_all()?;
+            scope.flushed_databases |= 1 << database.index();
         }
         reply.ok();
         return Ok(());
     }
+    let is_flushed = scope.flushed_databases & (1 << database.index()) != 0;
     let mut listing = Listing::new(scope, database, args[0])?;
     if is_keyword(args[0], "DBSIZE") {
-        reply.count(listing.count()?);
+        // The store still counts the keys that had expired before a flush.
+        reply.count(if is_flushed { listing.written_count() } else { listing.count()? });
     } else if is_keyword(args[0], "RANDOMKEY") {
         reply.bulk_or_null(listing.choose()?.as_deref().map(name_of));
     } else {
@@ -125,7 +128,7 @@ impl<'a> Listing<'a> {
         let mut next = Some(*self.tokens.start());
         while let Some(from) = next {
             let keys;
-            (keys, next) = self.step(from, STEP_INDEX_SLOTS)?;
+            (keys, next) = self.step(from, STEP_INDEX_SLOTS, |_| true)?;
             self.view.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Version)))?;
             for key in &keys {
                 self.view.run_paced(|view| view.remove(view.key(key)))?;
@@ -134,23 +137,27 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    /// Scans about `budget` index slots of one shard.
-    fn step(&mut self, from: Token, budget: usize) -> Result<ScanStep<Token>> {
+    /// Scans about `budget` index slots of one shard, and returns the keys that are wanted.
+    fn step(
+        &mut self,
+        from: Token,
+        budget: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<ScanStep<Token>> {
         let (database, last) = (self.database, *self.tokens.end());
-        let (mut keys, next, first_expiry) = self.view.query(from, Some(last), move |view| {
-            let (mut keys, mut first_expiry) = (Vec::new(), WallTime::MAX);
+        let (mut stored, next) = self.view.query(from, Some(last), move |view| {
+            let mut stored = Vec::new();
             let next = view.scan_database(database, from, budget, &mut |it| {
-                keys.push(it.key.to_vec());
-                first_expiry = first_expiry.min(it.expires_at.unwrap_or(WallTime::MAX));
+                stored.push((it.key.to_vec(), it.expires_at));
             })?;
-            Ok((keys, next.filter(|it| *it <= last), first_expiry))
+            Ok((stored, next.filter(|it| *it <= last)))
         })?;
-        self.view.on_listed(first_expiry);
-        keys.retain(|key| !self.view.has_written(self.view.key(key)));
-        let written = self.view.written_keys(from, next).into_iter();
-        keys.extend(
-            written.filter(|(key, exists)| *exists && database.contains(key)).map(|it| it.0),
-        );
+        stored.retain(|(key, _)| is_wanted(key) && !self.view.has_written(self.view.key(key)));
+        self.view.on_listed(stored.iter().filter_map(|it| it.1).min().unwrap_or(WallTime::MAX));
+        let mut written = self.view.written_keys(from, next);
+        written.retain(|(key, exists)| *exists && database.contains(key) && is_wanted(key));
+        let keys =
+            stored.into_iter().map(|it| it.0).chain(written.into_iter().map(|it| it.0)).collect();
         Ok((keys, next))
     }
 
@@ -159,8 +166,7 @@ impl<'a> Listing<'a> {
         let in_range =
             |from: Token| Some(from.max(*tokens.start())).filter(|it| tokens.contains(it));
         while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(in_range) {
-            let (mut keys, next) = self.step(from, budget)?;
-            keys.retain(|key| pattern.matches(key));
+            let (mut keys, next) = self.step(from, budget, |key| pattern.matches(key))?;
             if let Some(wanted) = scan.type_filter() {
                 self.view.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Value)))?;
                 for key in std::mem::take(&mut keys) {
@@ -191,6 +197,12 @@ impl<'a> Listing<'a> {
         Ok(count)
     }
 
+    /// Returns the number of keys to which the transaction has given a value.
+    fn written_count(&mut self) -> u64 {
+        let written = self.view.written_keys(*self.tokens.start(), self.tokens.end().next());
+        paced(written).filter(|(key, exists)| *exists && self.database.contains(key)).count() as u64
+    }
+
     /// Returns the number of keys that the transaction has added to a range, less those removed.
     fn added_count(&mut self, from: Token, end: Option<Token>) -> Result<i64> {
         let mut written = self.view.written_keys(from, end);
@@ -212,7 +224,7 @@ impl<'a> Listing<'a> {
                 && let Some(from) = next.filter(|from| first == start || *from < start)
             {
                 let keys;
-                (keys, next) = self.step(from, budget)?;
+                (keys, next) = self.step(from, budget, |_| true)?;
                 budget = STEP_INDEX_SLOTS.min(4 * budget);
                 candidates.extend(keys);
             }

@@ -100,6 +100,8 @@ pub struct TxnScope<'s> {
     pub(crate) statistics: Statistics,
     /// True if the request comes from another node, which has a monitor.
     pub(crate) has_remote_monitor: bool,
+    /// One bit for each database that the transaction has flushed.
+    pub(crate) flushed_databases: u16,
 }
 
 impl<'s> TxnScope<'s> {
@@ -118,6 +120,7 @@ impl<'s> TxnScope<'s> {
             monitor_lines: Vec::new(),
             statistics: Statistics::default(),
             has_remote_monitor: false,
+            flushed_databases: 0,
         }
     }
 

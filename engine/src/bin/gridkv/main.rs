@@ -154,6 +154,10 @@ fn command() -> Command {
         .subcommands(cli::commands())
 }
 
+/// The options that admit more clients or nodes if they are empty.
+const PROTECTIONS: [&str; 5] =
+    ["password", "acl_file", "cluster_secret", "trusted_keys", "cluster_key"];
+
 /// Reads the configuration: defaults, then the file, then the environment, then the flags.
 fn load_config(matches: &ArgMatches) -> Result<Config, String> {
     let mut config = Config::default();
@@ -166,7 +170,9 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
         })?;
         config.file = std::path::absolute(&file).ok();
     }
-    let (had_password, mut variables) = (!config.password.is_empty(), Vec::new());
+    let is_set = |config: &Config, name| config.text(name).is_some_and(|it| !it.is_empty());
+    let protections: Vec<_> = PROTECTIONS.into_iter().filter(|it| is_set(&config, it)).collect();
+    let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
         if let Some(name) = name.to_str().filter(|it| it.starts_with("GRIDKV_")) {
             let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
@@ -185,8 +191,8 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
             config.overridden.insert(option.name);
         }
     }
-    if had_password && config.password.is_empty() {
-        return Err("an empty flag or variable would remove the file's password".to_owned());
+    if let Some(name) = protections.into_iter().find(|it| !is_set(&config, it)) {
+        return Err(format!("an empty flag or variable would remove the file's `{name}`"));
     }
     Ok(config)
 }

@@ -54,6 +54,11 @@ impl Reports {
         reports.get(member).is_some_and(|(_, report)| report.has(Report::DRAINING))
     }
 
+    /// Returns true if another member was recovering at its latest report.
+    pub(crate) fn has_recovering(&self) -> bool {
+        self.unexpired().iter().any(|(_, report)| report.has(Report::RECOVERING))
+    }
+
     pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
         let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);
@@ -136,7 +141,7 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
         let after = leaders.unavailable_count(quorums, |node| node != local && is_complete(node));
         count = count.max(after - leaders.unavailable_count(quorums, is_working));
         // The last replica still serves the level `one`.
-        let after = leaders.unreadable_count(|node| node != local && is_working(node));
+        let after = leaders.unreadable_count(|node| node != local && is_complete(node));
         count = count.max(after - leaders.unreadable_count(is_working));
     }
     // Of two members that cannot work together, only one counts towards a quorum.
@@ -170,7 +175,7 @@ pub(crate) fn is_broken(report: &Report) -> bool {
 }
 
 /// Returns the problems of one core, the most severe first.
-fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 9] {
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 10] {
     let stalls = host.state().core.stalls();
     let is_stalled = stalls.oldest.is_some() || stalls.timing_out_for.is_some();
     let shards = &host.state().core.shards;
@@ -181,6 +186,8 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 9] {
     let is_recovering = host.replication().is_some_and(|it| {
         matches!(it.replica_state(), ReplicaState::Empty | ReplicaState::Recovering)
     });
+    let has_progress =
+        is_recovering && host.replication().is_some_and(|it| it.recovery_progress().0 > 0);
     let is_unreliable = has_failed
         || has_wrong_clock
         || is_catching_up
@@ -195,6 +202,7 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 9] {
         is_catching_up.then_some("it is catching up"),
         is_unreliable.then_some(Report::UNRELIABLE),
         is_recovering.then_some(Report::RECOVERING),
+        has_progress.then_some(Report::PARTLY_RECOVERED),
         shards.iter().any(Shard::is_damaged).then_some(Report::DAMAGED),
         is_stalled.then_some("its requests make no progress; see its status"),
     ]

@@ -65,6 +65,8 @@ const EXPIRY_SLOTS_PER_TICK: usize = 16 << 10;
 const EXPIRY_CHUNK_SLOTS: usize = 256;
 /// While a chunk has this many expired records, every iteration scans another one.
 const MANY_EXPIRED: usize = EXPIRY_CHUNK_SLOTS / 16;
+/// After this many expired records, the scan waits for the next tick if their events would pile up.
+const EXPIRED_PER_TICK_MIN: usize = 1_024;
 
 /// An iteration that has run this long scans no further chunk.
 const EXPIRY_TIME_MAX: Duration = Duration::from_micros(500);
@@ -90,6 +92,8 @@ struct EventLoop<'a, D> {
     has_many_expired: bool,
     /// Number of slots left to scan for the latest tick.
     expiry_slots_left: usize,
+    /// Number of expired records that have been collected since that tick.
+    expired_count: usize,
     is_stopping: bool,
     /// True if the latest iteration served an in-process caller, which may call again immediately.
     has_served_caller: bool,
@@ -134,6 +138,7 @@ pub(crate) async fn run(
         ended_at: next_tick_at,
         idle_since: None,
         has_many_expired: false,
+        expired_count: 0,
         expiry_slots_left: 0,
         is_stopping: false,
         has_served_caller: false,
@@ -591,8 +596,11 @@ impl<D: Driver> EventLoop<'_, D> {
                 state.node.background.iter().for_each(|work| work.on_timer(&state.node));
             }
             self.driver.handle(DriverEvent::Timer);
-            self.expiry_slots_left = EXPIRY_SLOTS_PER_TICK;
+            (self.expiry_slots_left, self.expired_count) = (EXPIRY_SLOTS_PER_TICK, 0);
             true
+        } else if self.expired_count >= EXPIRED_PER_TICK_MIN && has_event_backlog(state) {
+            (self.expiry_slots_left, self.has_many_expired, self.expired_count) = (0, false, 0);
+            false
         } else if self.expiry_slots_left > 0 {
             self.has_many_expired = false;
             // Most slots have nothing to collect, so the budget usually fits in one iteration.
@@ -600,6 +608,7 @@ impl<D: Driver> EventLoop<'_, D> {
                 self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_CHUNK_SLOTS);
                 let collected = state.core.collect_expired(state.time(), EXPIRY_CHUNK_SLOTS);
                 self.has_many_expired |= collected >= MANY_EXPIRED;
+                self.expired_count += collected;
                 // Even a busy core scans one chunk per iteration, so the scan always completes.
                 if self.expiry_slots_left == 0 || state.now.elapsed() >= EXPIRY_TIME_MAX {
                     break true;
@@ -608,11 +617,20 @@ impl<D: Driver> EventLoop<'_, D> {
         } else if self.has_many_expired {
             let collected = state.core.collect_expired(state.time(), EXPIRY_CHUNK_SLOTS);
             self.has_many_expired = collected >= MANY_EXPIRED;
+            self.expired_count += collected;
             true
         } else {
             false
         }
     }
+}
+
+/// Returns true if keyspace events have subscribers, and a core or a peer is behind with its messages.
+fn has_event_backlog(state: &CoreState) -> bool {
+    let (router, replication) = (&state.routing.router, state.core.replication.as_ref());
+    router.directory().wants_events()
+        && (router.is_congested()
+            || replication.is_some_and(|it| it.has_moving_backlog(state.time().at)))
 }
 
 /// Spins once on a core that is idle but does not sleep.

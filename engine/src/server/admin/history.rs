@@ -81,7 +81,11 @@ impl History {
                 previous = current;
                 handle.node().reports().set_latencies(sample.p99_us());
                 self.push(sample);
-                if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
+                // Readiness depends on the end of a recovery.
+                let is_urgent = handle.is_replicated() && handle.node().reports().has_recovering();
+                if is_urgent
+                    || (number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated())
+                {
                     // This fails if the node has not joined a cluster yet.
                     let _ = block_on(zip(poll_reports(handle), poll_usage(handle)));
                 }

@@ -50,6 +50,11 @@ impl Replication {
         self.coordinator.has_growing_backlog(now, node, MESSAGE_BACKLOG_SECONDS)
     }
 
+    /// Returns true if background work should send no further messages for now.
+    pub fn has_moving_backlog(&self, now: Instant) -> bool {
+        self.coordinator.has_moving_backlog(now)
+    }
+
     /// Counts `bytes` of pub/sub messages against the window of their link.
     pub fn on_published(&mut self, to: PeerShard, bytes: usize) {
         self.uncounted.published.push((to, bytes));
