@@ -178,7 +178,7 @@ impl<D: Disk> FileStorage<D> {
                 self.trigger_compaction();
                 Err(AppendError::Busy)
             }
-            Err(AppendError::Full) if priority == Priority::Deletion => {
+            Err(AppendError::Full) if priority == Priority::Deletion && self.may_overdraw() => {
                 operation(&mut self.log, Priority::Overdraft)
             }
             result => result,

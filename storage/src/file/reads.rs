@@ -434,8 +434,11 @@ impl<D: Disk> FileStorage<D> {
         let FileMeta { id: segment, damage, .. } = *self.log.file(location.file);
         if damage.has_bad_blocks && data.is_entire {
             // The block has become readable again.
-            self.damaged_locations.remove(&location);
+            let has_recovered = self.damaged_locations.remove(&location).is_some();
             if damage.is_salvaged {
+                if has_recovered {
+                    self.compaction.skip_backoff();
+                }
                 self.schedule_retry(location.file);
             }
         }

@@ -35,6 +35,16 @@ pub(super) struct Retry {
     interval: Duration,
 }
 
+impl super::Compaction {
+    /// Makes the next retry follow soon.
+    pub(in crate::file) fn skip_backoff(&mut self) {
+        self.retry = Retry {
+            due_at: self.retry.due_at.filter(|_| self.retry.interval.is_zero()),
+            ..Retry::default()
+        };
+    }
+}
+
 impl<D: Disk> FileStorage<D> {
     pub(in crate::file) fn schedule_retry(&mut self, file: FileId) {
         self.log.file_mut(file).damage.awaits_retry = true;

@@ -8,7 +8,7 @@ use super::{Candidate, GAIN_PERCENT_MIN, Job, Stage, gain, retained_bytes};
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::file::FileStorage;
 use crate::file::format::DATA_START;
-use crate::file::log::{AppendError, FileMeta, FileState, Priority, capacity};
+use crate::file::log::{AppendError, FileDamage, FileMeta, FileState, Priority, capacity};
 
 /// The copies of a segment's records need at most their size divided by this for padding.
 const PADDING_DIVISOR: u64 = 128;
@@ -27,6 +27,26 @@ impl<D: Disk> FileStorage<D> {
         let has_next_step =
             || if self.can_free() { self.can_free_now() } else { self.pick_for_space().is_some() };
         self.compaction.job.is_some() || self.log.is_freeing() || has_next_step()
+    }
+
+    /// Returns false if the rest of the reserve is needed for a damaged file, once the errors of the disk have ended.
+    pub(in crate::file) fn may_overdraw(&self) -> bool {
+        let oldest_segments = self.log.oldest_segments();
+        let may_recover = |&(number, file): &(FileId, &FileMeta)| {
+            let FileDamage { is_readable, has_bad_blocks, is_salvaged, awaits_retry, .. } =
+                file.damage;
+            file.state == FileState::Damaged
+                && (is_readable != Some(false) || has_bad_blocks)
+                && (!is_salvaged || awaits_retry)
+                && !self.log.disk.is_hard_linked(number)
+        };
+        // Returns `None` if it is too late for the file.
+        let has_margin = |(number, file): (FileId, &FileMeta)| {
+            let needed = copy_bytes(file, retained_bytes(number, file, &oldest_segments));
+            let spare_bytes = self.log.compaction_space(file).checked_sub(needed)?;
+            Some(spare_bytes > u64::from(file.bytes) / 32 + 2 * BLOCK_BYTES as u64)
+        };
+        self.log.numbered_files().filter(may_recover).filter_map(has_margin).max().unwrap_or(true)
     }
 
     /// Chooses the file that frees the most space, if the disk is full.

@@ -121,28 +121,41 @@ fn full_disk_takes_deletions_and_recovers() {
 /// Each file stays almost live, so that its copies need most of the reserve.
 #[test]
 fn full_disk_recovers_from_an_outage_of_reads() {
-    let (mut fx, disk) = Fixture::new(2);
-    let mut model = BTreeMap::new();
-    disk.set_faults(capacity(16));
-    fill_up(&mut fx, &mut model);
-    fx.commit();
-    fx.config.cache_bytes_max = 0;
-    let mut fx = fx.crash(&disk);
-    disk.set_faults(Faults { read_failure: 1.0, ..capacity(16) });
-    model.keys().for_each(|key| drop(fx.read(key)));
-    disk.set_faults(capacity(16));
-    assert!(fx.stats().damaged_file_count > 8);
-    for key in model.keys().step_by(4).cloned().collect::<Vec<_>>() {
-        fx.delete(&key);
-        model.remove(&key);
+    for deletes_meanwhile in [false, true] {
+        let (mut fx, disk) = Fixture::new(2);
+        let mut model = BTreeMap::new();
+        disk.set_faults(capacity(16));
+        fill_up(&mut fx, &mut model);
+        fx.commit();
+        fx.config.cache_bytes_max = 0;
+        let mut fx = fx.crash(&disk);
+        disk.set_faults(Faults { read_failure: 1.0, ..capacity(16) });
+        model.keys().for_each(|key| drop(fx.read(key)));
+        assert!(fx.stats().damaged_file_count > 8);
+        let doomed: Vec<_> = model.keys().step_by(8).cloned().collect();
+        let mut delete_all = |fx: &mut Fixture| {
+            for key in &doomed {
+                if model.contains_key(key) && fx.write(key, None, None).is_ok() {
+                    model.remove(key);
+                }
+                // A commit takes a whole block.
+                fx.store.request_commit();
+                (0..20).for_each(|_| fx.tick_after(Duration::from_millis(1)));
+            }
+        };
+        if deletes_meanwhile {
+            delete_all(&mut fx);
+        }
+        disk.set_faults(capacity(16));
+        (0..3_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
+        (0..2).for_each(|_| delete_all(&mut fx));
+        (0..3_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
+        fx.set(b"new", &[7; 1_000]);
+        model.insert(b"new".to_vec(), vec![7; 1_000]);
+        fx.commit();
+        fx.assert_contents(&model);
+        assert_eq!(fx.stats().damaged_file_count, 0);
     }
-    fx.commit();
-    (0..3_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
-    fx.set(b"new", &[7; 1_000]);
-    model.insert(b"new".to_vec(), vec![7; 1_000]);
-    fx.commit();
-    fx.assert_contents(&model);
-    assert_eq!(fx.stats().damaged_file_count, 0);
 }
 
 /// Repairs may use over half a file more than client writes, which can never use that space.

@@ -167,7 +167,7 @@ fn block_that_recovers_leaves_no_damage() {
     // No later pass reads the records again.
     fx.store.scrub = Scrub::new(Duration::ZERO);
     disk.restore_blocks(file);
-    run_for(&mut fx, 6 * INTERVAL);
+    run_for(&mut fx, 3 * INTERVAL);
     assert_eq!((fx.stats().damaged_file_count, versions(&fx)), (0, before));
     fx.assert_contents(&model);
 }
