@@ -447,6 +447,19 @@ fn unreadable_file_is_replaced_or_reported() {
 
 #[test]
 #[ignore = "slow"]
+fn file_that_becomes_readable_is_no_longer_reported() {
+    let (remote, node) = Remote::with_backup("old");
+    let old = remote.id_of("old");
+    node.connect().cmd_ok("GRIDKV DELSNAPSHOT old");
+    remote.set_fault(&format!("case $2$3 in get*{old}/SNAPSHOT*) exit 1; esac"));
+    upload(&node, "new");
+    wait_for("the report", || health(&node).starts_with("DEGRADED: files of backup"));
+    remote.set_fault("");
+    wait_for("the end of the report", || health(&node).starts_with("OK"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn restore_outlasts_an_outage_or_resumes() {
     let (remote, node) = Remote::with_backup("one");
     drop(node);

@@ -111,11 +111,7 @@ impl Index {
     pub(super) fn confirm(&mut self, store: &dyn Store) -> StoreResult<()> {
         self.save(store)?;
         self.adopt_listed(store)?;
-        let unverified = self.files.iter().filter(|(_, it)| it.state == FileState::Unverified);
-        let keys = unverified.map(|(key, _)| key).filter(|key| self.needs(key));
-        for key in keys.cloned().collect::<Vec<_>>() {
-            self.verify(store, &key)?;
-        }
+        self.verify_doubtful(store)?;
         if Self::load(store, &self.owner)?.generation == self.generation {
             return Ok(());
         }
@@ -123,6 +119,17 @@ impl Index {
             Failure::Unavailable,
             "the store has lost the index that it had just taken",
         ))
+    }
+
+    /// Reads back the needed files that are not verified. Returns true if any of them is intact.
+    pub(super) fn verify_doubtful(&mut self, store: &dyn Store) -> StoreResult<bool> {
+        let unverified = self.files.iter().filter(|(_, it)| it.state == FileState::Unverified);
+        let keys = unverified.map(|(key, _)| key).filter(|key| self.needs(key));
+        let mut has_found = false;
+        for key in keys.cloned().collect::<Vec<_>>() {
+            has_found |= self.verify(store, &key)?.is_some();
+        }
+        Ok(has_found)
     }
 
     /// Returns the parts, oldest first.

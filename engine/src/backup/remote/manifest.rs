@@ -193,7 +193,7 @@ pub(super) fn read_file(
     read(prefers_spare).or_else(|first: StoreError| match first.failure {
         Failure::Absent | Failure::Damaged => read(!prefers_spare)
             .map_err(|second| if second.failure == Failure::Absent { first } else { second }),
-        Failure::Unavailable | Failure::Refused => Err(first),
+        Failure::Unavailable | Failure::Throttled | Failure::Refused => Err(first),
     })
 }
 

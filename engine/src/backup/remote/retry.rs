@@ -1,9 +1,10 @@
 //! The retry policy of all kinds of store.
 //!
 //! A store that keeps checksums fails the read of a damaged file just as it fails during an outage. The two are told
-//! apart by a listing: a file is damaged if it fails repeatedly while the store answers.
+//! apart by other calls: a file is damaged if it fails repeatedly while the store answers listings, and still serves
+//! the file that was read before.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,13 +28,16 @@ pub struct RetryingStore<S: ?Sized = dyn Store> {
     quit: Arc<AtomicBool>,
     patience: Option<Patience>,
     has_answered: Cell<bool>,
+    /// The key of the last successful read.
+    last_read: RefCell<Option<String>>,
     pub(super) backoff: Duration,
     pub(super) store: Box<S>,
 }
 
 impl<S: Store + ?Sized> RetryingStore<S> {
-    pub(super) const fn new(store: Box<S>, quit: Arc<AtomicBool>) -> Self {
-        Self { quit, patience: None, has_answered: Cell::new(false), backoff: BACKOFF_MIN, store }
+    pub(super) fn new(store: Box<S>, quit: Arc<AtomicBool>) -> Self {
+        let (has_answered, last_read) = (Cell::new(false), RefCell::new(None));
+        Self { quit, patience: None, has_answered, last_read, backoff: BACKOFF_MIN, store }
     }
 
     /// Makes calls outlast outages of up to `time`, which are reported to `warn`. A store that has never
@@ -43,21 +47,38 @@ impl<S: Store + ?Sized> RetryingStore<S> {
         Self { patience: Some((time, warn)), ..self }
     }
 
-    fn call<T>(&self, is_read: bool, attempt: impl Fn(&S) -> StoreResult<T>) -> StoreResult<T> {
+    /// Returns false if a file other than `key` has become unreadable too.
+    fn serves_other_file(&self, key: &str) -> bool {
+        let other = self.last_read.borrow().clone().filter(|it| it != key);
+        other.is_none_or(|it| !self.store.get(&it).is_err_and(|error| error.is_transient()))
+    }
+
+    /// `read` is the key if the call reads a file.
+    fn call<T>(
+        &self,
+        read: Option<&str>,
+        attempt: impl Fn(&S) -> StoreResult<T>,
+    ) -> StoreResult<T> {
         let (started_at, mut outage_at) = (Instant::now(), None);
         let (mut factor, mut failed_count) = (1, 0);
         loop {
             let error = match attempt(&self.store) {
-                Err(error) if error.failure == Failure::Unavailable => error,
+                Err(error) if error.is_transient() => error,
                 result => {
                     self.has_answered.set(true);
                     return result;
                 }
             };
-            if is_read && self.store.list(INDEX_FOLDER).is_ok() {
+            let is_last =
+                failed_count + 1 == self.patience.map_or(DAMAGE_COUNTS.0, |_| DAMAGE_COUNTS.1);
+            self.has_answered.update(|it| it || error.failure == Failure::Throttled);
+            if let Some(key) = read.filter(|_| error.failure == Failure::Unavailable)
+                && self.store.list(INDEX_FOLDER).is_ok()
+                && (!is_last || self.serves_other_file(key))
+            {
                 self.has_answered.set(true);
                 failed_count += 1;
-                if failed_count == self.patience.map_or(DAMAGE_COUNTS.0, |_| DAMAGE_COUNTS.1) {
+                if is_last {
                     return Err(StoreError { failure: Failure::Damaged, ..error });
                 }
             } else {
@@ -102,19 +123,21 @@ impl<S: Store + ?Sized> RetryingStore<S> {
 
 impl<S: Store + ?Sized> Store for RetryingStore<S> {
     fn put(&self, key: &str, bytes: &[u8]) -> StoreResult<()> {
-        self.call(false, |store| store.put(key, bytes))
+        self.call(None, |store| store.put(key, bytes))
     }
 
     fn get(&self, key: &str) -> StoreResult<Vec<u8>> {
-        self.call(true, |store| store.get(key))
+        let bytes = self.call(Some(key), |store| store.get(key))?;
+        self.last_read.replace(Some(key.to_owned()));
+        Ok(bytes)
     }
 
     fn list(&self, folder: &str) -> StoreResult<Vec<String>> {
-        self.call(false, |store| store.list(folder))
+        self.call(None, |store| store.list(folder))
     }
 
     fn delete(&self, key: &str) -> StoreResult<()> {
-        match self.call(false, |store| store.delete(key)) {
+        match self.call(None, |store| store.delete(key)) {
             Err(error) if error.failure == Failure::Absent => Ok(()),
             result => result,
         }

@@ -130,6 +130,11 @@ fn classify(error: &object_store::Error) -> StoreError {
     let message = describe_error(error);
     let failure = match error {
         _ if message.ends_with("NoSuchBucket") => Failure::Refused,
+        _ if message.ends_with("SlowDown") || message.contains("429 Too Many") => {
+            Failure::Throttled
+        }
+        // The object has been moved to an archive, from which it cannot be read.
+        _ if message.ends_with("InvalidObjectState") => Failure::Damaged,
         NotFound { .. } => Failure::Absent,
         PermissionDenied { .. } | Unauthenticated { .. } => Failure::Refused,
         _ => Failure::Unavailable,

@@ -25,6 +25,8 @@ pub enum Failure {
     Damaged,
     /// Another attempt may succeed.
     Unavailable,
+    /// The store asks for fewer calls.
+    Throttled,
     /// Another attempt would fail too, as with wrong credentials.
     Refused,
 }
@@ -47,6 +49,11 @@ impl StoreError {
     /// Prefixes the message with the call that has failed.
     pub(super) fn during(self, call: &str) -> Self {
         Self { message: format!("{call}: {}", self.message), ..self }
+    }
+
+    /// Returns true if another attempt may succeed.
+    pub(super) const fn is_transient(&self) -> bool {
+        matches!(self.failure, Failure::Unavailable | Failure::Throttled)
     }
 
     /// Returns true if the fault lies with one file.

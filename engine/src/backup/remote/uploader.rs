@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_storage::directory::{Directory, SnapshotFiles, SnapshotName};
 
+use super::index::Index;
 use super::listing::{is_complete, list_parts};
 use super::manifest::{SnapshotId, UploadedPart};
 use super::retention::{SCHEDULED_PREFIX, prune};
@@ -123,6 +124,7 @@ impl Uploader {
             shared: Arc::clone(&shared),
             quit: Arc::clone(&quit),
             last_upload: None,
+            doubts: None,
             repaired: BTreeSet::new(),
             incomplete: BTreeMap::new(),
         };
@@ -182,6 +184,8 @@ struct UploadWorker {
     last_upload: Option<UploadedPart>,
     /// The snapshots whose bad files have been replaced, as far as possible, since the last new one.
     repaired: BTreeSet<SnapshotId>,
+    /// Since when there have been bad files, and how long after that they were last read.
+    doubts: Option<(Instant, Duration)>,
     /// The uploaded parts that follow the newest complete snapshot, with the times of their uploads.
     incomplete: BTreeMap<UploadedPart, Instant>,
 }
@@ -296,9 +300,35 @@ impl UploadWorker {
         Ok(())
     }
 
+    /// Reads bad files again at doubling intervals, because an outage may have affected only some files. Returns true
+    /// if any is intact.
+    fn read_doubtful_files(&mut self, parts: &[UploadedPart]) -> Result<bool, String> {
+        let Some(part) = parts.iter().find(|it| it.is_from(&self.directory_id) && it.has_bad_files)
+        else {
+            self.doubts = None;
+            return Ok(false);
+        };
+        let (since, last_age) = self.doubts.get_or_insert_with(|| (Instant::now(), Duration::ZERO));
+        if since.elapsed() < 2 * *last_age {
+            return Ok(false);
+        }
+        *last_age = since.elapsed();
+        let mut index = Index::load(&self.store, &part.owner)?;
+        let has_found = index.verify_doubtful(&self.store)?;
+        if has_found {
+            index.save(&self.store)?;
+        }
+        Ok(has_found)
+    }
+
     /// Updates the metrics from the parts in the store.
     fn check_store(&mut self) -> Result<(), String> {
-        let parts = list_parts(&self.store)?;
+        let mut parts = list_parts(&self.store)?;
+        match self.read_doubtful_files(&parts) {
+            Ok(true) => parts = list_parts(&self.store)?,
+            Ok(false) => {}
+            Err(why) => tracing::warn!(why, "cannot read the damaged files of a backup again"),
+        }
         let own = || parts.iter().filter(|it| it.is_from(&self.directory_id));
         let mut metrics = self.shared.metrics();
         metrics.unrestorable =

@@ -90,6 +90,12 @@ fn retries_tell_damage_from_an_outage() {
     store.state().unreadable.insert("a/file".into());
     assert_eq!(store.get("a/file").unwrap_err().failure, Failure::Damaged);
     assert_eq!(store.get("a/other").unwrap_err().failure, Failure::Absent);
+    store.put("a/last", b"x").unwrap();
+    store.get("a/last").unwrap();
+    assert_eq!(store.get("a/file").unwrap_err().failure, Failure::Damaged);
+    // The store lists files, but has lost its connection to their contents.
+    store.state().unreadable.insert("a/last".into());
+    assert_eq!(store.get("a/file").unwrap_err().failure, Failure::Unavailable);
     store.state().outage = 0..u64::MAX;
     assert_eq!(store.get("a/file").unwrap_err().failure, Failure::Unavailable);
 }
