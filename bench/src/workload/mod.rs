@@ -106,14 +106,11 @@ impl Workload {
         self.key_count + self.collections.iter().map(|it| it.key_count).sum::<u64>()
     }
 
-    /// Returns what all requests put before the numbered keys, if that is the same.
+    /// Returns what all reads of strings put before the numbered keys, if that is the same.
     fn key_prefix(&self) -> Option<command::KeyPrefix> {
-        let mut prefixes = self.mix.operations().filter_map(|it| match it {
-            Operation::Command(index) => {
-                let command = &self.commands[usize::from(index)];
-                command.uses_keys().then(|| command.key_prefix())
-            }
-            _ => Some(None),
+        let mut prefixes = self.mix.operations().flat_map(|it| match it {
+            Operation::Command(index) => self.commands[usize::from(index)].key_prefixes().collect(),
+            _ => vec![None],
         });
         let first = prefixes.next()?;
         first.clone().filter(|_| self.trace.is_none() && prefixes.all(|it| it == first))

@@ -109,6 +109,15 @@ fn loaded_keys_have_the_tags_of_their_readers() {
 }
 
 #[test]
+fn keys_of_other_commands_are_not_loaded() {
+    let line = "--keys 3 --key-size 5 --mix it=1 --command 'it=LPUSH queue:{key} a'";
+    let workload = parse_measure("in-core", line).workload.workload().unwrap();
+    let mut generator = workload.load_requests(0..workload.load_count());
+    let spec = generator.next_spec();
+    assert_eq!(generator.key(spec), b"key:0");
+}
+
+#[test]
 fn values_do_not_repeat() {
     let value_sizes = Sizes::Uniform(16, 32);
     let workload = Workload { value_sizes, ..workload() };

@@ -26,6 +26,9 @@ use super::CollectionType;
 
 pub(super) use render::{Choices, Renderer};
 
+/// The commands whose keys are loaded. Those of others may need another type, or no value.
+const STRING_READS: [&str; 6] = ["GET", "MGET", "GETRANGE", "GETEX", "GETDEL", "STRLEN"];
+
 /// The start of an argument such as `{tag:64}:{key}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyPrefix {
@@ -105,11 +108,15 @@ impl CustomCommand {
         self.segments().any(|it| matches!(it, Segment::Key { .. }))
     }
 
-    /// Returns what precedes the numbered keys, if that is the same for all of them.
-    pub(super) fn key_prefix(&self) -> Option<KeyPrefix> {
+    /// Returns what precedes each numbered key that is read as a string. It is `None` if anything follows the key.
+    pub(super) fn key_prefixes(&self) -> impl Iterator<Item = Option<KeyPrefix>> {
+        let reads_strings = |command: &&Vec<Argument>| {
+            matches!(&command[0][..], [Segment::Literal(name)]
+                if STRING_READS.iter().any(|it| it.eq_ignore_ascii_case(name)))
+        };
         let is_key = |it: &Segment| matches!(it, Segment::Key { .. });
-        let keys = self.commands.iter().flatten().filter(|it| it.iter().any(is_key));
-        let mut prefixes = keys.map(|argument| {
+        let arguments = self.commands.iter().filter(reads_strings).flatten();
+        arguments.filter(move |it| it.iter().any(is_key)).map(|argument| {
             let tag_count = (argument[0] == Segment::Tag).then_some(self.tag_count);
             let text = match &argument[tag_count.iter().len()..] {
                 [Segment::Key { .. }] => String::new(),
@@ -117,9 +124,7 @@ impl CustomCommand {
                 _ => return None,
             };
             Some(KeyPrefix { tag_count, text })
-        });
-        let first = prefixes.next()?;
-        first.clone().filter(|_| prefixes.all(|it| it == first))
+        })
     }
 
     /// Returns the types of the collections that the commands refer to.
