@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, RwLock};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_lite::future::block_on;
 use gridkv::{
@@ -50,6 +50,7 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
         check_changing_results(&store, &prefix);
         check_times(&store, &prefix);
         check_expiring_reads(&store, &prefix);
+        check_plain_writer(&store, &stores[(index + 1) % stores.len()]);
         check_long_transaction(&store, &prefix);
     }
 }
@@ -219,10 +220,46 @@ fn check_expiring_reads(store: &Blocking, prefix: &str) {
         let expires_at = SystemTime::now() + Duration::from_millis(100);
         let options = SetOptions::default().with_expiry(Expiry::At(expires_at.into()));
         store.handle().set_with(&lease, "held", options).await?;
-        tx.get(&lease).await?;
+        if tx.get(&lease).await?.is_none() {
+            return Ok(false);
+        }
         wait_for("the expiry", || SystemTime::now() > expires_at + Duration::from_millis(20));
         tx.exists(format!("{prefix}order{number}")).await?;
-        tx.set(format!("{prefix}order{number}"), "placed").await
+        tx.set(format!("{prefix}order{number}"), "placed").await.map(|()| true)
     };
-    assert_eq!(store.transaction(work), Ok(()));
+    // On a slow machine, the key can expire before it is read.
+    wait_for("a commit", || {
+        attempt_count.set(0);
+        store.transaction(work).expect("the transaction ends")
+    });
+}
+
+/// A transaction finishes beside the writes of a key without a hash tag, which need no leader.
+fn check_plain_writer(store: &Blocking, other: &Handle) {
+    let (is_done, write_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (other, attempt_count) = (other.blocking(), Cell::new(0));
+    let work = async |tx: Transaction| {
+        if attempt_count.replace(attempt_count.get() + 1) == 10 * ROUND_COUNT {
+            return Err(Error::Interrupted);
+        }
+        tx.get("price").await?;
+        let (before, started_at) = (write_count.load(Ordering::SeqCst), Instant::now());
+        wait_for("two writes, unless they are blocked", || {
+            write_count.load(Ordering::SeqCst) > before + 1
+                || started_at.elapsed().as_millis() > 100
+        });
+        tx.set("price", "final").await
+    };
+    let result = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::SeqCst) {
+                let value = write_count.fetch_add(1, Ordering::SeqCst).to_string();
+                other.set("price", value).expect("the write succeeds");
+            }
+        });
+        let result = store.transaction(work);
+        is_done.store(true, Ordering::SeqCst);
+        result
+    });
+    assert_eq!(result, Ok(()));
 }

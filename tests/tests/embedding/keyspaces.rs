@@ -182,14 +182,10 @@ fn retry_notices_a_drop_before_its_locks() {
     let attempt_count = std::cell::Cell::new(0);
     let work = async |tx: gridkv::Transaction| {
         let number = attempt_count.replace(attempt_count.get() + 1);
-        let mut first = std::pin::pin!(tx.get("contended"));
-        let early = futures_lite::future::poll_once(&mut first).await;
         if number == 1 {
             store.handle().drop_keyspace("space").await?;
         }
-        if early.is_none() {
-            first.await?;
-        }
+        tx.get("contended").await?;
         let old = table.get(&tx, "old").await?;
         if number == 0 {
             store.handle().set("contended", "changed").await?;

@@ -282,8 +282,8 @@ pub trait Attempt: Default {
     /// Returns true if it runs in several steps.
     fn is_suspended(&self) -> bool;
 
-    /// Returns true if plain writes must wait for it, because they have made it start over.
-    fn has_restarted(&self) -> bool;
+    /// Returns true if plain writes must wait for it, because they have made it start over, or it cannot.
+    fn is_strict(&self) -> bool;
 
     /// Releases everything for which other commands may wait, because it is about to queue behind
     /// them. A result must be kept, since its batch may have been committed.

@@ -65,6 +65,11 @@ pub(crate) trait Work {
 
     /// Returns the same work for a task, unless it cannot be suspended.
     fn detach(&mut self) -> Option<Detached>;
+
+    /// Returns true if it passes results to its caller before it ends, and so cannot simply start over.
+    fn is_interactive(&self) -> bool {
+        false
+    }
 }
 
 /// The state of a request between its retries.
@@ -86,7 +91,8 @@ struct InlineResult {
 struct Suspended {
     /// `None` until it can start.
     execution: Option<Execution>,
-    has_restarted: bool,
+    /// True if it must not start over again, or at all.
+    is_strict: bool,
     may_commit_in_steps: bool,
     batch: Option<SteppedBatch>,
 }
@@ -265,8 +271,8 @@ impl slots::Attempt for Attempt {
         }
     }
 
-    fn has_restarted(&self) -> bool {
-        self.suspended.as_ref().is_some_and(|it| it.has_restarted)
+    fn is_strict(&self) -> bool {
+        self.suspended.as_ref().is_some_and(|it| it.is_strict)
     }
 }
 
@@ -274,7 +280,7 @@ impl Suspended {
     #[cold]
     fn resume(&mut self, view: &mut View) -> bool {
         let Some(execution) = &mut self.execution else { return false };
-        let is_strict = self.has_restarted;
+        let is_strict = self.is_strict;
         (execution.output.is_none() || view.is_in_batch())
             && match execution.at_its_time(view, |it, view| it.prepare(view, is_strict)) {
                 Err(Halt::Wait(_)) => true,
@@ -295,6 +301,7 @@ impl Suspended {
         out: &mut Vec<u8>,
     ) -> Result<PartOutcome> {
         let view = shards.by_token(token);
+        self.is_strict |= work.is_interactive();
         let execution = match &mut self.execution {
             Some(execution) => execution,
             None if !Task::<()>::can_start(view, &Grant::default()) => {
@@ -305,10 +312,10 @@ impl Suspended {
                 None => return Ok(work.run_inline(shards, out)),
             },
         };
-        let advance = |it: &mut Execution, view: &mut View| it.advance(view, self.has_restarted);
+        let advance = |it: &mut Execution, view: &mut View| it.advance(view, self.is_strict);
         if self.batch.is_none() && !execution.at_its_time(view, advance)? {
             gridkv_cluster::probe!(true, "a task starts over");
-            (self.execution, self.has_restarted) = (None, true);
+            (self.execution, self.is_strict) = (None, true);
             return Err(view.store().pause());
         }
         let output = execution.output.as_mut().expect("the task has completed");

@@ -140,6 +140,10 @@ pub trait Job: Send {
 pub type LentWork = Box<dyn FnOnce(&mut View)>;
 
 impl Work for dyn Job {
+    fn is_interactive(&self) -> bool {
+        self.plan().is_some_and(|it| it.is_interactive)
+    }
+
     fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
         self.run(shards);
         PartOutcome::Reply

@@ -33,7 +33,8 @@ const YIELD_COUNT_MAX: usize = 1_024;
 /// If one of them fails, so do those. The version that `set_with` returns is valid only within the attempt.
 ///
 /// Expiries and delays count from their call, not from the commit. For a transaction that holds locks, an expiry
-/// is a deletion that waits for them, so two keys with the same expiry time can disappear one after the other. Any use
+/// is a deletion that waits for them, so two keys with the same expiry time can disappear one after the other. In a
+/// cluster, reads below `linearizable` do not wait, and can find a key expired that the transaction then renews. Any use
 /// of a keyspace creates it, even if the transaction fails.
 ///
 /// # Errors

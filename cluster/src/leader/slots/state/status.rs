@@ -87,7 +87,7 @@ impl<R: Request> Slots<R> {
             return SlotStatus { snapshot_cut: self.snapshot_cut, ..SlotStatus::default() };
         };
         let is_reserved = work.as_ref().is_some_and(|it| {
-            it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::has_restarted)
+            it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::is_strict)
         });
         let attached = sharing.used_by.and(sharing.attached);
         let shared = attached.and_then(|it| self.get(Instance::shared(it.cohort)));

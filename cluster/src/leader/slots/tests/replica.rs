@@ -129,7 +129,7 @@ impl Attempt for Steps {
         self.reply.take()
     }
 
-    fn has_restarted(&self) -> bool {
+    fn is_strict(&self) -> bool {
         false
     }
 
