@@ -110,6 +110,10 @@ impl Report {
     pub const DISK_HUNG: &str = "the disk is not responding";
     /// The problem of a node whose write-ahead log has failed.
     pub const LOG_FAILED: &str = "a write-ahead log has failed; restart the node";
+    /// The problem of a node whose disk is full.
+    pub const DISK_FULL: &str = "the disk is full: writes are refused";
+    /// The problem of a node whose memory is full.
+    pub const MEMORY_FULL: &str = "the memory is full (max_memory): writes are refused";
     /// The problem of a node with records or files that it has not repaired.
     pub const DAMAGED: &str = "it has damaged data; see its log";
     /// Accompanies any condition, even a brief one, in which a node cannot stand in for another.

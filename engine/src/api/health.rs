@@ -42,7 +42,7 @@ pub struct Health {
     /// under-replication or a full disk. Checked only if [`Health::unready`] is empty.
     pub degraded: Vec<String>,
     /// The reason why this node rejects writes while serving reads and deletions: its disk or
-    /// memory is full, or no slot has enough working disks.
+    /// memory is full, or no slot has enough replicas that can store writes.
     /// `None` if it accepts writes. In a cluster, writes still succeed if enough
     /// other replicas have space.
     pub writes_refused: Option<String>,
@@ -170,11 +170,38 @@ impl Handle {
             health.rejects_clients |= cores.iter().any(|core| core.is_catching_up);
             health.degraded.push("catching up on the writes that this node has missed".to_owned());
         }
-        let is_sound = health.unready.is_empty();
         let cluster = match self.cluster() {
             Some(cluster) => cluster.problems(self).await?,
             None => ClusterProblems::default(),
         };
+        self.add_outage(&mut health, &cores, &cluster);
+        health.writes_refused = health.writes_refused.or_else(|| fullness_reason.clone());
+        if cluster.lacks_space {
+            health
+                .writes_refused
+                .get_or_insert_with(|| "too few replicas can store writes".to_owned());
+        }
+        if !health.unready.is_empty() {
+            // Damage, or a full disk or memory, may be why the node cannot catch up.
+            health.unready.extend(fullness_reason.into_iter().chain(describe_damage(&cores)));
+            return Ok(health);
+        }
+        health.rejects_clients |= cluster.has_sound_peers && describe_timeouts(&cores).is_some();
+        health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
+        health.degraded.extend(describe_stalls(&cores));
+        health.degraded.extend(describe_timeouts(&cores));
+        health.degraded.extend(describe_damage(&cores));
+        health.degraded.extend(Snapshots::of(self.node()).problems());
+        health.degraded.extend(fullness_reason);
+        if is_disk_full {
+            health.degraded.extend(Snapshots::of(self.node()).space_problem());
+        }
+        Ok(health)
+    }
+
+    /// Adds the slots that have no quorum to `health`.
+    fn add_outage(&self, health: &mut Health, cores: &[CoreHealth], cluster: &ClusterProblems) {
+        let is_sound = health.unready.is_empty();
         let unreachable_count = cores.iter().map(CoreHealth::unreachable_count).sum();
         health.unavailable_slot_count = cluster.unwritable_count.max(unreachable_count);
         if let Some(outage) = describe_outage(unreachable_count, cluster.unwritable_count) {
@@ -193,23 +220,6 @@ impl Handle {
             ));
             health.unready.extend_from_slice(&cluster.members);
         }
-        health.writes_refused = health.writes_refused.or_else(|| fullness_reason.clone());
-        if !health.unready.is_empty() {
-            // Damage, or a full disk or memory, may be why the node cannot catch up.
-            health.unready.extend(fullness_reason.into_iter().chain(describe_damage(&cores)));
-            return Ok(health);
-        }
-        health.rejects_clients |= cluster.has_sound_peers && describe_timeouts(&cores).is_some();
-        health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
-        health.degraded.extend(describe_stalls(&cores));
-        health.degraded.extend(describe_timeouts(&cores));
-        health.degraded.extend(describe_damage(&cores));
-        health.degraded.extend(Snapshots::of(self.node()).problems());
-        health.degraded.extend(fullness_reason);
-        if is_disk_full {
-            health.degraded.extend(Snapshots::of(self.node()).space_problem());
-        }
-        Ok(health)
     }
 
     /// Returns the conditions of this node that keep it from serving all requests at `quorum`.
@@ -371,7 +381,9 @@ pub(crate) struct ClusterProblems {
     pub(crate) redundancy: Vec<String>,
     /// The slots that have no quorum of reachable replicas with working disks.
     pub(crate) unwritable_count: u16,
-    /// Those, and the slots whose quorum needs a member that is recovering.
+    /// True if no slot has such a quorum among the members that are not full.
+    pub(crate) lacks_space: bool,
+    /// The unwritable slots, and those whose quorum needs a member that is recovering.
     pub(crate) incomplete_count: u16,
     /// Like that, for the members that have recovered nothing yet.
     pub(crate) unrecovered_count: u16,

@@ -6,6 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::member::Input;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::wire::call::Report;
 use gridkv_cluster::{NodeId, Token};
 use gridkv_core::error::Error;
@@ -14,7 +15,7 @@ use gridkv_core::shard::Shard;
 use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::start::ClusterNode;
-use super::status::reports::is_broken;
+use super::status::reports::{is_broken, poll_reports};
 use super::status::{MemberState, MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
@@ -149,6 +150,16 @@ fn start_draining(node: &Node, deadline: Instant) {
 }
 
 async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
+    let problems = known_problems(handle).await?;
+    if problems.incomplete_count == problems.unwritable_count {
+        return Ok(problems);
+    }
+    // The recovery may have ended since the last reports.
+    poll_reports(handle).await?;
+    known_problems(handle).await
+}
+
+async fn known_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
     let status = Status::collect(handle).await?;
     let mut problems =
         ClusterProblems { members: unreachable_members(&status), ..Default::default() };
@@ -181,6 +192,11 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
     }
     let quorums = handle.node().config.cluster.quorums();
     problems.unwritable_count = leaders.slot_counts(quorums, &BTreeSet::new()).failed;
+    let is_full = |it: &Report| it.has(Report::DISK_FULL) || it.has(Report::MEMORY_FULL);
+    let mut with_space = leaders.clone();
+    let full = status.members.iter().filter(|it| reports.get(&it.id).is_some_and(is_full));
+    full.for_each(|it| with_space.exclude(NodeId(it.node)));
+    problems.lacks_space = with_space.slot_counts(quorums, &BTreeSet::new()).failed == SLOT_COUNT;
     let mut failed_without = |is_excluded: fn(&Report) -> bool| {
         let excluded =
             status.members.iter().filter(|it| reports.get(&it.id).is_some_and(is_excluded));

@@ -316,6 +316,7 @@ impl ServerCore {
             self.server.report_departures(&self.state);
             if self.state.id == 0 {
                 self.switches.tick(&mut self.state);
+                crate::peers::status::reports::advance(&self.state);
             }
         }
     }

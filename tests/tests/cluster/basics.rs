@@ -26,7 +26,9 @@ fn nodes_wait_for_a_late_seed() {
         status["epoch"].as_u64()
     });
     assert_eq!(epochs, [epochs[0]; 3]);
-    assert_contains(cluster.admin(0, &["status"]).assert_success(), &["n3"]);
+    // The reports of the other members may still be from their start.
+    wait_for("the verdict", || cluster.admin(0, &["status"]).status.success());
+    assert_contains(&cluster.admin(0, &["status"]).stdout, &["n3"]);
     cluster.members[1].connect().cmd_ok("SET key value");
 }
 

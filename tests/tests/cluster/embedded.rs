@@ -280,6 +280,22 @@ fn enqueued_writes_keep_their_order() {
     }
 }
 
+/// An embedded member has no admin port.
+#[test]
+#[ignore = "slow"]
+fn health_covers_the_other_members() {
+    let (directory, seed) = (tempfile::tempdir().unwrap(), free_address());
+    let one = open(&directory.path().join("one"), seed, None);
+    let other = node(&directory.path().join("other"), free_address(), Some(seed));
+    let other = with(other, "max_memory", "4MiB").open().unwrap();
+    let [store, _] = serving_stores([&one, &other]);
+    wait_for("two replicas", || {
+        block_on(one.handle().replicas_of("")).is_ok_and(|it| it.len() == 2)
+    });
+    assert!((0..1_000).any(|key| store.set(key.to_string(), [7; 50_000]).is_err()));
+    wait_for("the report", || !store.wait(one.handle().health()).unwrap().accepts_writes());
+}
+
 #[test]
 #[ignore = "slow"]
 fn transactions_are_atomic_from_any_node() {

@@ -93,6 +93,8 @@ struct Window {
     marks: VecDeque<(OpId, usize, Instant)>,
     marked_bytes: usize,
     unmarked_bytes: usize,
+    /// An estimate of the pub/sub messages among all those bytes, assuming that they are spread evenly.
+    message_bytes: usize,
     /// When the oldest mark became the oldest.
     advanced_at: Instant,
     acknowledged: OpId,
@@ -220,11 +222,19 @@ impl Coordinator {
         Some(PeerRequest { id: request_id(id, 0), epoch, kind: PeerRequestKind::Clock })
     }
 
+    /// Records that `bytes` of those that [`Coordinator::on_sent`] counts are pub/sub messages.
+    pub fn on_messages_sent(&mut self, to: (NodeId, u16), bytes: usize) {
+        self.flow.windows.entry(to).or_default().message_bytes += bytes;
+    }
+
     /// Handles the reply to the clock request `id`.
     pub(super) fn on_mark(&mut self, now: Instant, from: NodeId, id: OpId) {
         for (_, window) in self.flow.windows.range_mut((from, 0)..=(from, u16::MAX)) {
             if let Ok(at) = window.marks.binary_search_by_key(&id, |it| it.0) {
                 let bytes: usize = window.marks.drain(..=at).map(|it| it.1).sum();
+                let total = (window.marked_bytes + window.unmarked_bytes) as u128;
+                window.message_bytes -=
+                    (window.message_bytes as u128 * bytes as u128 / total) as usize;
                 window.marked_bytes -= bytes;
                 window.pace.acknowledged_bytes += bytes;
                 (window.advanced_at, window.acknowledged) = (now, id);
@@ -391,11 +401,11 @@ impl Coordinator {
             && windows.any(|it| it.pace.is_too_slow_for(it.marked_bytes / seconds))
     }
 
-    /// Returns true if a peer has a backlog, and is working it off.
-    pub fn has_moving_backlog(&self, now: Instant) -> bool {
+    /// Returns true if a peer has a backlog of pub/sub messages, and is working it off.
+    pub fn has_message_backlog(&self, now: Instant) -> bool {
         let mut windows = self.flow.windows.values();
         windows
-            .any(|it| it.marked_bytes >= BACKLOG_BYTES_MIN && now <= it.advanced_at + SILENCE_MAX)
+            .any(|it| it.message_bytes >= BACKLOG_BYTES_MIN && now <= it.advanced_at + SILENCE_MAX)
     }
 
     /// Like [`Coordinator::is_link_slow`], for any peer.

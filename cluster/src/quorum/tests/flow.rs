@@ -89,6 +89,18 @@ fn backlog_is_known_before_any_report() {
 }
 
 #[test]
+fn only_messages_hold_back_messages() {
+    let mut script = Script::new(3);
+    fill(&mut script, 2);
+    assert!(!script.coordinator.has_message_backlog(script.now().at));
+    script.coordinator.on_messages_sent((NodeId(2), 0), 64 << 20);
+    let reply = fill(&mut script, 2);
+    assert!(script.coordinator.has_message_backlog(script.now().at));
+    script.coordinator.on_reply(script.now(), NodeId(2), reply, None);
+    assert!(!script.coordinator.has_message_backlog(script.now().at));
+}
+
+#[test]
 fn silent_or_lost_peer_holds_no_request() {
     for is_lost in [false, true] {
         let mut script = Script::new(3);

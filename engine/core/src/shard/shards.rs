@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use gridkv_cluster::wire::call::Report;
 use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
 use gridkv_storage::replica::BACKLOG_BYTES_MAX;
 use gridkv_storage::{LogPosition, ReadError, Storage};
@@ -248,10 +249,10 @@ impl Shards {
     /// Returns a message for operators if any shard rejects writes for lack of space.
     pub fn capacity_warning(&self) -> Option<&'static str> {
         if self.iter().any(Shard::is_disk_full) {
-            Some("the disk is full: writes are refused")
+            Some(Report::DISK_FULL)
         } else {
             let is_full = self.iter().any(Shard::is_out_of_memory);
-            is_full.then_some("the memory is full (max_memory): writes are refused")
+            is_full.then_some(Report::MEMORY_FULL)
         }
     }
 

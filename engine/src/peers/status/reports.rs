@@ -20,6 +20,8 @@ use crate::api::metrics::Totals;
 use crate::backup::snapshot::Snapshots;
 use crate::peers::calls::{gather, pause};
 use crate::peers::host::PeerHost;
+use crate::runtime::executor::Priority;
+use crate::runtime::state::CoreState;
 
 /// Age at which a report expires.
 const REPORT_TTL: Duration = Duration::from_secs(30);
@@ -29,6 +31,17 @@ const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_COUNT_MAX: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The time between the requests for reports, and that per member while the members change or have problems.
+const REPORT_INTERVAL: Duration = Duration::from_secs(6);
+const URGENT_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Default)]
+struct Schedule {
+    is_polling: bool,
+    /// The end of the last poll, and the epoch and the number of live members at its start.
+    last: Option<(Instant, (u64, usize))>,
+}
+
 /// The cached reports of the other members, and the inputs to this node's report.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
@@ -37,6 +50,7 @@ pub(crate) struct Reports {
     /// The read and write latencies for this node's own report.
     latencies: [AtomicU32; 2],
     disk_probe: DiskProbe,
+    schedule: Mutex<Schedule>,
     pub(super) usage: super::usage::PeerUsage,
 }
 
@@ -54,15 +68,39 @@ impl Reports {
         reports.get(member).is_some_and(|(_, report)| report.has(Report::DRAINING))
     }
 
-    /// Returns true if another member was recovering at its latest report.
-    pub(crate) fn has_recovering(&self) -> bool {
-        self.unexpired().iter().any(|(_, report)| report.has(Report::RECOVERING))
+    /// Returns true if another member had a problem at its latest report.
+    fn has_problems(&self) -> bool {
+        let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fresh = reports.values().filter(|(at, _)| at.elapsed() < REPORT_TTL);
+        fresh.any(|(_, report)| report.lasting_problems().next().is_some())
     }
 
     pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
         let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);
         fresh.map(|(name, (_, report))| (name.clone(), report.clone())).collect()
+    }
+}
+
+/// Starts to request the reports of the other members if that is due. The control core calls this periodically.
+pub(crate) fn advance(core: &CoreState) {
+    let Some(state) = core.core.replication.as_ref().and_then(|it| it.state()) else { return };
+    let (reports, members) = (core.node.reports(), (state.topology.epoch, state.alive.len()));
+    let mut schedule = reports.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_due = schedule.last.is_none_or(|(at, known)| {
+        let is_urgent = || known != members || reports.has_problems();
+        let intervals = at.elapsed().div_duration_f64(URGENT_INTERVAL);
+        at.elapsed() >= REPORT_INTERVAL || (intervals >= members.1 as f64 && is_urgent())
+    });
+    let is_running = state.local.is_some() && !core.node.shutdown_requested.load(Ordering::Acquire);
+    if is_due && is_running && !std::mem::replace(&mut schedule.is_polling, true) {
+        let handle = Handle::for_command(&core.node);
+        core.tasks.spawn_detached(Priority::Background, async move {
+            // This fails only while the node stops.
+            let _ = poll_reports(&handle).await;
+            *handle.node().reports().schedule.lock().unwrap_or_else(PoisonError::into_inner) =
+                Schedule { is_polling: false, last: Some((Instant::now(), members)) };
+        });
     }
 }
 

@@ -630,7 +630,7 @@ fn has_event_backlog(state: &CoreState) -> bool {
     let (router, replication) = (&state.routing.router, state.core.replication.as_ref());
     router.directory().wants_events()
         && (router.is_congested()
-            || replication.is_some_and(|it| it.has_moving_backlog(state.time().at)))
+            || replication.is_some_and(|it| it.has_message_backlog(state.time().at)))
 }
 
 /// Spins once on a core that is idle but does not sleep.

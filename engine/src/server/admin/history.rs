@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures_lite::future::{block_on, zip};
+use futures_lite::future::block_on;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
@@ -15,14 +15,13 @@ use super::health_log::HealthLog;
 use crate::api::handle::Handle;
 use crate::api::metrics::Totals;
 use crate::clock::wall_time;
-use crate::peers::status::reports::poll_reports;
 use crate::peers::status::usage::poll_usage;
 use crate::peers::status::{MemberState, Status};
 use crate::server::commands::reports::latency::request_stats;
 use crate::telemetry::requests::RequestStats;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of samples between requests for the other members' reports.
+/// Number of samples between requests for the other members' usage.
 const SAMPLES_PER_REPORT: u64 = 3;
 /// Number of samples retained: five minutes.
 const SAMPLE_COUNT_MAX: usize = 150;
@@ -81,13 +80,9 @@ impl History {
                 previous = current;
                 handle.node().reports().set_latencies(sample.p99_us());
                 self.push(sample);
-                // Readiness depends on the end of a recovery.
-                let is_urgent = handle.is_replicated() && handle.node().reports().has_recovering();
-                if is_urgent
-                    || (number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated())
-                {
+                if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
-                    let _ = block_on(zip(poll_reports(handle), poll_usage(handle)));
+                    let _ = block_on(poll_usage(handle));
                 }
             }
             if let Ok(health) = block_on(handle.health()) {

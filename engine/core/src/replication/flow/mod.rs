@@ -51,8 +51,8 @@ impl Replication {
     }
 
     /// Returns true if background work should send no further messages for now.
-    pub fn has_moving_backlog(&self, now: Instant) -> bool {
-        self.coordinator.has_moving_backlog(now)
+    pub fn has_message_backlog(&self, now: Instant) -> bool {
+        self.coordinator.has_message_backlog(now)
     }
 
     /// Counts `bytes` of pub/sub messages against the window of their link.
@@ -91,6 +91,7 @@ impl Replication {
         let Some(output) = self.outputs.pop_front().or_else(|| self.batches.pop()) else {
             self.uncounted.admitted_bytes = 0;
             while let Some((to, bytes)) = self.uncounted.published.pop() {
+                self.coordinator.on_messages_sent((to.node, to.shard), bytes);
                 if let mark @ Some(_) = self.count_sent(to, bytes) {
                     return mark;
                 }
