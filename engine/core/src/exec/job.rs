@@ -183,6 +183,8 @@ pub struct LockPlan {
     pub(crate) has_all_keys: bool,
     /// True if its caller receives results before it ends, so they must be consistent at all times.
     pub(crate) is_interactive: bool,
+    /// True if the keys of an interactive job do not expire while it has them locked.
+    pub(crate) defers_expiries: bool,
 }
 
 /// Stores the version of a write in the result.

@@ -54,6 +54,8 @@ const LONG_PATIENCE: Duration = Duration::from_secs(1);
 /// slow calls finish too.
 const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
 const OVERRUN_COUNT_MAX: u8 = 3;
+/// After this many conflicts despite its locks, a transaction is probably slower than the expiries of its keys.
+const LOCKED_CONFLICT_COUNT_MAX: u8 = 2;
 const DEADLOCK: &str =
     "the transaction keeps losing its locks; it probably waits for another call on its keys";
 
@@ -83,6 +85,8 @@ pub(super) struct Attempt {
     has_lost_locks: bool,
     /// The number of earlier attempts that have lost their locks despite a [`LONG_PATIENCE`].
     overrun_count: u8,
+    /// The number of conflicts that jobs have found after they had answered a call.
+    locked_conflict_count: u8,
     /// The calls of the earlier attempts, whose keys this one probably needs too.
     previous: Log,
     /// The call that has met a conflict. The next attempt probably needs its keys too.
@@ -176,6 +180,7 @@ impl Attempt {
             job: None,
             has_lost_locks: false,
             overrun_count: 0,
+            locked_conflict_count: 0,
             previous: Log::new(),
             unfinished: None,
             lock_wait: LOCK_WAIT_MIN,
@@ -215,6 +220,7 @@ impl Attempt {
             overrun_count,
             overrun: overrun
                 .or_else(|| self.has_lost_locks.then(|| Overrun::new(self.handle.node()))),
+            locked_conflict_count: self.locked_conflict_count,
             locks_early: self.locks_early,
             lock_wait: self.lock_wait,
             direct_reads: None,
@@ -556,7 +562,8 @@ impl Attempt {
                 None => {
                     let start = (self.log.clone(), action.clone());
                     let wasted = Arc::clone(&self.handle.node().wasted_locks);
-                    let patience = Patience { limit: patience, wasted };
+                    let defers_expiries = self.locked_conflict_count >= LOCKED_CONFLICT_COUNT_MAX;
+                    let patience = Patience { limit: patience, wasted, defers_expiries };
                     let (job, connection, answer) =
                         Connection::open(start, &self.previous, patience, self.placement());
                     let open = OpenJob::new(&self.handle, connection);
@@ -575,6 +582,10 @@ impl Attempt {
             job.connection = None;
             match verdict.map_err(|_| Error::Interrupted)?? {
                 Verdict::Expired => self.has_lost_locks = true,
+                Verdict::Conflict if job.sent_count > 0 => {
+                    self.locked_conflict_count = self.locked_conflict_count.saturating_add(1);
+                    return Ok(Verdict::Conflict);
+                }
                 verdict => return Ok(verdict),
             }
         }

@@ -32,9 +32,10 @@ const YIELD_COUNT_MAX: usize = 1_024;
 /// `set` and [`Queue::push`](crate::Queue::push) return at once, and run with the next call or the commit.
 /// If one of them fails, so do those. The version that `set_with` returns is valid only within the attempt.
 ///
-/// Expiries and delays count from their call, not from the commit. For a transaction that holds locks, an expiry
-/// is a deletion that waits for them, so two keys with the same expiry time can disappear one after the other. In a
-/// cluster, reads below `linearizable` do not wait, and can find a key expired that the transaction then renews. Any use
+/// Expiries and delays count from their call, not from the commit. A transaction starts over if a key that it
+/// has read expires. If that keeps happening, or if it has read a large hash with expiring fields, expiries wait for its
+/// locks like deletions. Two keys with the same expiry time can then disappear one after the other. In a cluster, reads
+/// below `linearizable` do not wait, and can find a key expired that the transaction then renews. Any use
 /// of a keyspace creates it, even if the transaction fails.
 ///
 /// # Errors

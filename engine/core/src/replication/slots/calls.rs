@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::exec::attempt::{Attempt, Work};
 use crate::exec::equivalent;
 use crate::exec::events::attach_deletion;
-use crate::exec::job::Access;
+use crate::exec::job::{Access, LockPlan};
 use crate::exec::task::{Step, Task};
 use crate::replication::request::ReplicatedRequest;
 use crate::reply_to::PartOutcome;
@@ -186,9 +186,13 @@ impl SlotRequest {
         }
     }
 
+    fn plan(&self) -> Option<&LockPlan> {
+        let ReplicatedRequest::Job(job) = &self.request else { return None };
+        job.plan()
+    }
+
     fn is_interactive(&self) -> bool {
-        let ReplicatedRequest::Job(job) = &self.request else { return false };
-        job.plan().is_some_and(|it| it.is_interactive)
+        self.plan().is_some_and(|it| it.is_interactive)
     }
 
     /// Packs a command that reserves the slot, and returns the records that the task has read.
@@ -308,7 +312,7 @@ impl SlotRequest {
     fn step_task(&mut self, view: &mut View, records: Records<'_>) {
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
         // A transaction that outlasts an expiry would otherwise fail each time, because it keeps the key from being renewed.
-        let ignores_expiry = self.is_interactive().then_some(&[][..]);
+        let ignores_expiry = self.plan().is_some_and(|it| it.defers_expiries).then_some(&[][..]);
         if let Some(mut remote) = self.remote.take() {
             // A step that has only paused has asked for the call's key, which it may have read earlier.
             if !std::mem::take(&mut remote.is_paused) {

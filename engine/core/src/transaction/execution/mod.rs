@@ -15,9 +15,9 @@
 //! (Prepare, Vote), which is the first phase of a two-phase commit. No step waits for a log: a crash is handled
 //! by the [recovery point](gridkv_storage::backend::RecoveryPoint) of the node.
 
-mod expiry;
 mod messages;
 mod owners;
+mod restarts;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -155,6 +155,9 @@ pub(crate) struct Execution {
     pub(crate) stops_time: bool,
     /// The undeclared keys of an interactive job.
     late_tokens: FxHashSet<Token>,
+    /// How often it has started over because of expiry or eviction, and whether the next start may be like the first.
+    restart_count: u8,
+    stays_concurrent: bool,
 }
 
 impl Execution {
@@ -193,6 +196,8 @@ impl Execution {
             changed_at: WallTime::EPOCH,
             stops_time: false,
             late_tokens: FxHashSet::default(),
+            restart_count: 0,
+            stays_concurrent: false,
         });
         if let Some(lists) = lists {
             execution.set_lists(lists, shards);
@@ -248,22 +253,6 @@ impl Execution {
         // They become writes only on a core that knows whether the shards have logs.
         flush.flush_writes = writes;
         flush
-    }
-
-    /// Starts over without locks. See [`Next::Restart`]. The keys that it has found count as
-    /// declared. Its task must have been dropped.
-    pub(crate) fn restart(self, shards: &Shards) -> Box<Self> {
-        let mut new = Self::new(self.id, self.transactions, None, shards);
-        if matches!(self.strategy, Strategy::Abandoned) {
-            return new;
-        }
-        gridkv_cluster::probe!(true, "a transaction starts over");
-        (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
-        new.stops_time = self.stops_time;
-        // Its keys are copied once time has stopped.
-        new.defers_copies = self.stops_time;
-        new.make_exclusive(self.reachable);
-        new
     }
 
     pub(crate) fn make_exclusive(&mut self, cores: CoreIds) {

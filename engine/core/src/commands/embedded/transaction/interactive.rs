@@ -52,6 +52,8 @@ pub struct Patience {
     pub limit: Duration,
     /// Where the job records that it has waited in vain.
     pub wasted: Arc<WastedLocks>,
+    /// True if expiries wait for the job too, instead of ending it with a conflict.
+    pub defers_expiries: bool,
 }
 
 /// The times for which the latest jobs have held their locks in vain.
@@ -94,7 +96,7 @@ impl WastedLocks {
 
 impl From<Duration> for Patience {
     fn from(limit: Duration) -> Self {
-        Self { limit, wasted: Arc::default() }
+        Self { limit, wasted: Arc::default(), defers_expiries: false }
     }
 }
 
@@ -120,7 +122,8 @@ impl Connection {
         let known = calls(&log, &action).chain(earlier.iter().map(|it| &it.call));
         let (mut header, token) = placement.header(known);
         let plan = header.plan.get_or_insert_default();
-        plan.is_interactive = true;
+        let patience = patience.into();
+        (plan.is_interactive, plan.defers_expiries) = (true, patience.defers_expiries);
         plan.has_all_keys = false;
         let ((sender, requests), (answer, receiver)) = (mpsc::channel(), oneshot::async_channel());
         let home = Arc::new(AtomicU64::new(token.0));
@@ -129,7 +132,7 @@ impl Connection {
             current: Some((action, answer)),
             requests,
             home: Arc::clone(&home),
-            patience: patience.into(),
+            patience,
             result_bytes: 0,
             has_expired: false,
         };
