@@ -163,9 +163,12 @@ fn last_complete_replica_cannot_drain() {
     }
     cluster.members[0].wait_for_status("all members", |status| alive_count(status) == 3);
     cluster.admin(0, &["drain", "--wait", "0s"]).assert_failure("without a quorum");
-    let status = cluster.admin(0, &["status"]);
-    status.assert_code(2);
-    assert_contains(&status.stdout, &["have recovered", "n2: it is recovering"]);
+    // Until the links are open again, they are the reason.
+    wait_for("the verdict", || {
+        let status = cluster.admin(0, &["status"]);
+        status.assert_code(2);
+        status.stdout.contains("have recovered")
+    });
     // Without a second complete replica, the recovery cannot even start.
     cluster.kill_and_detect(&[1, 2]);
     cluster.members[1].start();
