@@ -451,9 +451,11 @@ fn file_that_becomes_readable_is_no_longer_reported() {
     let (remote, node) = Remote::with_backup("old");
     let old = remote.id_of("old");
     node.connect().cmd_ok("GRIDKV DELSNAPSHOT old");
-    remote.set_fault(&format!("case $2$3 in get*{old}/SNAPSHOT*) exit 1; esac"));
+    remote.set_fault(&format!("case $2$3 in get*{old}/SNAPSHOT) echo >>gets; exit 1; esac"));
     upload(&node, "new");
     wait_for("the report", || health(&node).starts_with("DEGRADED: files of backup"));
+    // The upload and its cleanup make 15 attempts.
+    wait_for("later reads", || std::fs::read(remote.path("gets")).unwrap().len() > 20);
     remote.set_fault("");
     wait_for("the end of the report", || health(&node).starts_with("OK"));
 }
