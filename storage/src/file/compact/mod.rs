@@ -136,7 +136,7 @@ struct Job {
     is_urgent: bool,
     /// True if some bytes were unreadable, which may have held a needed record.
     has_skipped: bool,
-    /// True if it only finds out whether a damaged file is readable, and copies nothing.
+    /// True if it only finds out whether the file is readable, and copies nothing.
     is_dry_run: bool,
     /// When the dead data was last measured.
     measured_at: Instant,

@@ -137,8 +137,16 @@ impl<D: Disk> FileStorage<D> {
         })
     }
 
-    /// A file that is readable again competes for the space of a full disk like an intact one.
+    /// An intact file is now compacted. One that is readable again competes for the space of a full disk.
     pub(super) fn finish_dry_run(&mut self, job: &Job) {
+        let file = self.log.file(job.file);
+        if file.state == FileState::Sealed {
+            let retained = retained_bytes(job.file, file, &self.log.oldest_segments());
+            let candidate = Candidate { retained, gain: 0, file: job.file, segment: job.segment };
+            let is_feasible = self.can_copy(job.file, retained) && self.returns_space(&candidate);
+            self.compaction.job = is_feasible.then(|| self.new_job(candidate));
+            return;
+        }
         self.log.file_mut(job.file).damage.is_readable = Some(!job.has_skipped);
         if job.has_skipped {
             self.start_retry_timer();
@@ -146,7 +154,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// The copies may not free the file, so on a full disk they may take only half of the reserve.
-    fn can_afford(&self, candidate: &Candidate) -> bool {
+    pub(super) fn can_afford(&self, candidate: &Candidate) -> bool {
         let file = self.log.file(candidate.file);
         !self.log.is_short()
             || (2 * copy_bytes(file, candidate.retained) <= self.log.compaction_space(file)

@@ -158,6 +158,34 @@ fn full_disk_recovers_from_an_outage_of_reads() {
     }
 }
 
+/// The copies of a file with a corrupt record do not free it.
+#[test]
+fn full_disk_compacts_the_files_beside_a_corrupt_one() {
+    for tenth in 1..9 {
+        let (mut fx, disk) = Fixture::new(2);
+        let mut model = BTreeMap::new();
+        disk.set_faults(capacity(16));
+        let corrupt = (fill_up(&mut fx, &mut model) * tenth / 10).to_be_bytes();
+        fx.commit();
+        let (file, offset) = fx.location_of(&corrupt);
+        disk.flip_bit(file, offset + 500, 0);
+        model.remove(&corrupt[..]);
+        // The corrupt file is the first that has garbage.
+        let (first, rest): (Vec<_>, Vec<_>) =
+            model.keys().step_by(5).cloned().partition(|key| fx.location_of(key).0 == file);
+        for keys in [first, rest] {
+            for key in keys {
+                fx.delete(&key);
+                model.remove(&key);
+            }
+            fx.commit();
+            (0..1_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
+        }
+        fx.set(b"new", &[7; 1_000]);
+        model.iter().for_each(|(key, value)| assert_eq!(&fx.read(key).unwrap().unwrap(), value));
+    }
+}
+
 /// Repairs may use over half a file more than client writes, which can never use that space.
 #[test]
 fn full_replica_has_space_for_repairs() {
