@@ -273,6 +273,18 @@ fn flushed_database_counts_no_expired_key() {
     }
 }
 
+#[test]
+fn script_counts_the_same_keys_twice() {
+    let script = "local first, start = redis.call('DBSIZE'), os.clock() \
+                  while os.clock() < start + 0.5 do redis.call('DBSIZE') end \
+                  redis.call('SET', KEYS[1], 1) \
+                  return redis.call('DBSIZE') - first";
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.pipeline((0..300).map(|it| format!("SET k{it} v PX {}", 1 + it)));
+    assert_eq!(client.call(&["EVAL", script, "1", "new"]), Value::Integer(1));
+}
+
 /// Each transaction increments both keys, and a flush removes both together, so they are always
 /// equal.
 #[test]

@@ -88,18 +88,32 @@ pub(crate) fn run(
         reply.ok();
         return Ok(());
     }
-    let is_flushed = scope.flushed_databases & (1 << database.index()) != 0;
-    let mut listing = Listing::new(scope, database, args[0])?;
     if is_keyword(args[0], "DBSIZE") {
-        // The store still counts the keys that had expired before a flush.
-        reply.count(if is_flushed { listing.written_count() } else { listing.count()? });
-    } else if is_keyword(args[0], "RANDOMKEY") {
+        reply.count(count_keys(scope, database, args[0])?);
+        return Ok(());
+    }
+    let mut listing = Listing::new(scope, database, args[0])?;
+    if is_keyword(args[0], "RANDOMKEY") {
         reply.bulk_or_null(listing.choose()?.as_deref().map(name_of));
     } else {
         let scan = ScanCommand::parse(args, listing.view.request_bytes_max())?;
         listing.scan(scan)?.into_iter().for_each(|chunk| reply.buffer().extend(chunk));
     }
     Ok(())
+}
+
+fn count_keys(scope: &mut TxnScope<'_>, database: Database, command: &[u8]) -> Result<u64> {
+    let is_flushed = scope.flushed_databases & (1 << database.index()) != 0;
+    let earlier = scope.key_counts.iter().find(|it| it.0 == database).map(|it| it.1);
+    let mut listing = Listing::new(scope, database, command)?;
+    if is_flushed {
+        // The store still counts the keys that had expired before a flush.
+        return Ok(listing.written_count());
+    }
+    let stored_count = earlier.map_or_else(|| listing.stored_count(), Ok)?;
+    let count = stored_count.saturating_add_signed(listing.added_count()?);
+    scope.key_counts.extend(earlier.is_none().then_some((database, stored_count)));
+    Ok(count)
 }
 
 /// The keys of one database, as a transaction sees them.
@@ -181,7 +195,7 @@ impl<'a> Listing<'a> {
         Ok(scan.into_reply())
     }
 
-    fn count(&mut self) -> Result<u64> {
+    fn stored_count(&mut self) -> Result<u64> {
         let (mut count, mut next) = (0, Some(*self.tokens.start()));
         let (database, last) = (self.database, *self.tokens.end());
         while let Some(from) = next {
@@ -190,7 +204,7 @@ impl<'a> Listing<'a> {
                 Ok((store.count_databases()?.map(|it| it[database.index()].key_count), end))
             })?;
             if let Some(stored_count) = counts {
-                count += stored_count.saturating_add_signed(self.added_count(from, end)?);
+                count += stored_count;
                 next = end;
             }
         }
@@ -203,9 +217,9 @@ impl<'a> Listing<'a> {
         paced(written).filter(|(key, exists)| *exists && self.database.contains(key)).count() as u64
     }
 
-    /// Returns the number of keys that the transaction has added to a range, less those removed.
-    fn added_count(&mut self, from: Token, end: Option<Token>) -> Result<i64> {
-        let mut written = self.view.written_keys(from, end);
+    /// Returns the number of keys that the transaction has added, less those removed.
+    fn added_count(&mut self) -> Result<i64> {
+        let mut written = self.view.written_keys(*self.tokens.start(), self.tokens.end().next());
         written.retain(|(key, _)| self.database.contains(key));
         self.view.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
         let change = |(key, exists): (Vec<u8>, bool)| {

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
@@ -102,6 +103,8 @@ pub struct TxnScope<'s> {
     pub(crate) has_remote_monitor: bool,
     /// One bit for each database that the transaction has flushed.
     pub(crate) flushed_databases: u16,
+    /// The number of stored keys of each database that it has counted. Expired keys leave a store at any time.
+    pub(crate) key_counts: Vec<(Database, u64)>,
 }
 
 impl<'s> TxnScope<'s> {
@@ -121,6 +124,7 @@ impl<'s> TxnScope<'s> {
             statistics: Statistics::default(),
             has_remote_monitor: false,
             flushed_databases: 0,
+            key_counts: Vec::new(),
         }
     }
 
