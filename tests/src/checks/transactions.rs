@@ -49,7 +49,9 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
         check_slow_transaction(&store, &stores[(index + 1) % stores.len()], &prefix);
         check_changing_results(&store, &prefix);
         check_times(&store, &prefix);
-        check_expiring_reads(&store, &prefix);
+        for len in [1, 1 << 20] {
+            check_expiring_reads(&store, &prefix, &vec![7; len]);
+        }
         check_plain_writer(&store, &stores[(index + 1) % stores.len()]);
         check_long_transaction(&store, &prefix);
     }
@@ -210,7 +212,7 @@ fn check_long_transaction(store: &Blocking, prefix: &str) {
 }
 
 /// A transaction commits although a key that it has read expires during each attempt.
-fn check_expiring_reads(store: &Blocking, prefix: &str) {
+fn check_expiring_reads(store: &Blocking, prefix: &str, value: &[u8]) {
     let (lease, attempt_count) = (format!("{prefix}lease"), Cell::new(0));
     let work = async |tx: Transaction| {
         let number = attempt_count.replace(attempt_count.get() + 1);
@@ -225,7 +227,7 @@ fn check_expiring_reads(store: &Blocking, prefix: &str) {
         }
         wait_for("the expiry", || SystemTime::now() > expires_at + Duration::from_millis(20));
         tx.exists(format!("{prefix}order{number}")).await?;
-        tx.set(format!("{prefix}order{number}"), "placed").await.map(|()| true)
+        tx.set(format!("{prefix}order{number}"), value).await.map(|()| true)
     };
     // On a slow machine, the key can expire before it is read.
     wait_for("a commit", || {

@@ -224,10 +224,20 @@ impl Work for LargeConditional<'_> {
     fn detach(&mut self) -> Option<Detached> {
         let (Self(command, time), mut lists) = (*self, Arguments::default());
         lists.set(&[command.reads.bytes(), command.writes.bytes()], command.buffer);
+        let is_reserved = command.is_reserved;
         let run = move |view: &mut View| -> Result<PartOutcome> {
             let [reads, writes] = [0, 1].map(|it| Records::new(lists.get(it).unwrap_or_default()));
-            view.read_ahead_keys(reads.iter().map(|it| (it.key, Usage::Version)))?;
+            let mut unexpired = Vec::new();
             for read in paced(reads.iter()) {
+                let ignores_expiry = is_reserved && read.value.is_some();
+                if !ignores_expiry
+                    || view.expired_version(view.key(read.key))? != Some(read.version)
+                {
+                    unexpired.push(read);
+                }
+            }
+            view.read_ahead_keys(unexpired.iter().map(|it| (it.key, Usage::Version)))?;
+            for read in paced(unexpired) {
                 if view.version_of(view.key(read.key))?.unwrap_or_default() != read.version {
                     return Ok(PartOutcome::Failed);
                 }

@@ -425,18 +425,14 @@ impl View {
         if self.has_written(key) {
             return Ok(None);
         }
+        if self.task_link().is_some() {
+            let (bytes, token) = (key.bytes.to_vec(), key.token);
+            let find =
+                move |store: &mut Store| Ok(store.expired_version(Key { bytes: &bytes, token }));
+            return self.query(token, None, find);
+        }
         self.batch.check(key, true)?;
-        let shard = &mut self.source.store().shard;
-        let version = match shard.replica.store_mut().accepted(key.token, key.bytes) {
-            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= shard.now) => {
-                record.version
-            }
-            Accepted::Expired(version, _) => version,
-            _ => return Ok(None),
-        };
-        let is_flushed = version.timestamp <= shard.flushed_at
-            || shard.replica.cutoffs().tombstone(key.bytes, version).is_some();
-        Ok((version.is_from_leader() && !is_flushed).then_some(version))
+        Ok(self.store().expired_version(key))
     }
 
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
@@ -518,5 +514,21 @@ impl View {
         self.stage(token, &Mutation { version: self.batch.version, ..mutation }, edits)?;
         self.batch.has_written = true;
         Ok(())
+    }
+}
+
+impl Store {
+    fn expired_version(&mut self, key: Key<'_>) -> Option<Version> {
+        let shard = &mut self.shard;
+        let version = match shard.replica.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= shard.now) => {
+                record.version
+            }
+            Accepted::Expired(version, _) => version,
+            _ => return None,
+        };
+        let is_flushed = version.timestamp <= shard.flushed_at
+            || shard.replica.cutoffs().tombstone(key.bytes, version).is_some();
+        (version.is_from_leader() && !is_flushed).then_some(version)
     }
 }
