@@ -12,7 +12,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -23,8 +22,7 @@ use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::user_lease::{self, Contact};
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_storage::atomic_file::replace_with_spare;
-use gridkv_storage::directory::{MEMBER_CATALOG, TOPOLOGY};
+use gridkv_storage::directory::{KeptFiles, MEMBER_CATALOG, TOPOLOGY};
 
 use super::calls::{await_retry, call};
 use super::host::PeerHost;
@@ -71,8 +69,8 @@ struct State {
 /// The catalog of a cluster node, shared by its cores.
 pub(crate) struct SharedCatalog {
     state: Mutex<State>,
-    /// Locked while it is written.
-    file: Mutex<PathBuf>,
+    /// Locked while the users are written.
+    files: Mutex<KeptFiles>,
     install: Installer,
     /// True if an earlier process has stored a topology.
     was_member: bool,
@@ -95,7 +93,9 @@ impl SharedCatalog {
         let mut state = State::default();
         let users = state.catalog.merge(users);
         install(&state.catalog, &users);
-        Ok(Self { state: Mutex::new(state), file: Mutex::new(file), install, was_member })
+        cluster.files.keep(MEMBER_CATALOG);
+        let files = Mutex::new(cluster.files.clone());
+        Ok(Self { state: Mutex::new(state), files, install, was_member })
     }
 
     /// Returns true for a while after the restart of a member, which does not know at first whether
@@ -133,12 +133,12 @@ impl SharedCatalog {
     }
 
     fn write_users(&self) -> io::Result<()> {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.is_durable() {
             let state = self.lock();
             let (bytes, count) = (state.catalog.encode_users(), state.change_count);
             drop(state);
-            replace_with_spare(&file, &bytes)?;
+            files.replace(MEMBER_CATALOG, &bytes)?;
             self.lock().durable_count = count;
         }
         Ok(())

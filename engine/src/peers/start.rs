@@ -18,7 +18,7 @@ use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::Durability;
 use gridkv_storage::atomic_file::replace_with_spare;
-use gridkv_storage::directory::{Directory, TOPOLOGY};
+use gridkv_storage::directory::{Directory, IDENTITY_KEY, KeptFiles, TOPOLOGY};
 use gridkv_storage::disk::is_out_of_space;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -60,6 +60,7 @@ pub(crate) struct ClusterNode {
     hello: Hello,
     member: Member,
     directory: PathBuf,
+    pub(super) files: KeptFiles,
     /// The gossip socket, held until the control core takes it.
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
@@ -121,12 +122,14 @@ impl ClusterNode {
             member,
             token_secret,
             directory: path.to_owned(),
+            files: directory.kept_files().clone(),
             datagrams: Mutex::new(Some(datagrams)),
             has_conflict: AtomicBool::new(false),
             lingers_until: Mutex::default(),
             has_live_peers: AtomicBool::new(false),
             store_id: AtomicU64::new(store),
         };
+        [IDENTITY_KEY, TOPOLOGY].into_iter().for_each(|name| node.files.keep(name));
         if config.durability != Durability::Commit && config.is_on_disk() {
             let marker = path.join(DIRTY_MARKER);
             node.record_unsynced_writes().map_err(|error| data_error(&marker, error))?;
@@ -336,7 +339,7 @@ impl ClusterNode {
             datagrams: datagrams.expect("the control core has the gossip socket"),
             listener,
             connect_timeout: options.connect_timeout,
-            topology_file,
+            files: self.files.clone(),
             seeds,
         };
         Ok(Control::new(setup, ring))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender};
 use gridkv_cluster::TokenKey;
-use gridkv_storage::directory::{Directory, DirectorySettings, TOPOLOGY};
+use gridkv_storage::directory::{Directory, DirectorySettings, FUNCTIONS, TOPOLOGY};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe, sustained_log_count};
 use gridkv_storage::{DiskOptions, Durability, LossPolicy};
 
@@ -73,6 +73,8 @@ impl DataDir {
         let is_member = config.cluster.address.is_some() && was_member(&directory);
         if config.accepts_loss {
             directory.zero_unreadable_blocks()?;
+        } else if !config.is_salvaging {
+            directory.verify_membership()?;
         }
         if is_member || config.accepts_loss {
             directory.replace_missing_shards()?;
@@ -91,6 +93,10 @@ impl DataDir {
         }
         if let Err(error) = directory.record_node_files() {
             tracing::warn!(%error, "the loss of functions or restored users would go unnoticed");
+        }
+        // The catalog of a cluster replaces that file.
+        if config.cluster.address.is_none() {
+            directory.kept_files().keep(FUNCTIONS);
         }
         tracing::info!(
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
@@ -141,14 +147,18 @@ impl DataDir {
         self.is_member
     }
 
-    /// Records the progress of the shards in the manifest. Blocks on disk I/O.
+    /// Records the progress of the shards in the manifest, and restores removed files. Blocks on disk I/O.
     pub(crate) fn record_progress(&self) {
-        let mut result = self.directory.record_progress();
-        // The catalog of a cluster replaces those files.
-        if self.is_standalone {
-            result = result.and_then(|()| self.directory.restore_node_files());
-        }
-        let problem = result.err().map(|error| error.to_string());
+        let record = |directory: &Directory| {
+            directory.record_progress()?;
+            directory.kept_files().restore()?;
+            if self.is_standalone {
+                directory.verify_restored_users()
+            } else {
+                directory.record_membership()
+            }
+        };
+        let problem = record(&self.directory).err().map(|error| error.to_string());
         let mut reported = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(problem) = problem.as_ref().filter(|_| reported.is_none()) {
             tracing::error!(problem, "the next start may refuse the directory, or miss a loss");

@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 
 use gridkv_cluster::identity::{Certificate, Identity, KEY_BYTES, hex};
 use gridkv_storage::atomic_file::{Access, AtomicFile, FileError, parent_of, sync_parent};
+use gridkv_storage::directory::IDENTITY_KEY;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-const KEY_FILE: &str = "identity.key";
 const CERTIFICATE_FILE: &str = "identity.cert";
 /// Maximum size of a valid file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 10;
@@ -76,7 +76,7 @@ fn file_error(FileError { action, path, source }: FileError) -> IdentityError {
 
 /// Returns the path of the secret key in a data directory.
 pub fn key_path(directory: &Path) -> PathBuf {
-    directory.join(KEY_FILE)
+    directory.join(IDENTITY_KEY)
 }
 
 /// Returns the path of the certificate in a data directory.
@@ -204,12 +204,12 @@ mod tests {
         let directory = temp_dir.path().join("new").join("data");
         let identity = load_or_create(&directory).unwrap();
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
-        assert_eq!(file_names(&directory), [KEY_FILE]);
+        assert_eq!(file_names(&directory), [IDENTITY_KEY]);
         let mode = std::fs::metadata(key_path(&directory)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, SECRET_MODE);
         let again = create_key(&key_path(&directory)).unwrap_err();
         assert_matches!(again, IdentityError::Exists { .. }, "{again}");
-        assert_eq!(file_names(&directory), [KEY_FILE]);
+        assert_eq!(file_names(&directory), [IDENTITY_KEY]);
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
         let other = load_or_create(temp_dir.path()).unwrap();
         assert_ne!(other.id(), identity.id());
@@ -245,9 +245,9 @@ mod tests {
     #[test]
     fn leftovers_of_interrupted_attempts_are_harmless() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let leftover = format!("{KEY_FILE}.{}.tmp", std::process::id());
+        let leftover = format!("{IDENTITY_KEY}.{}.tmp", std::process::id());
         std::fs::write(temp_dir.path().join(leftover), "half").unwrap();
         load_or_create(temp_dir.path()).unwrap();
-        assert_eq!(file_names(temp_dir.path()), [KEY_FILE]);
+        assert_eq!(file_names(temp_dir.path()), [IDENTITY_KEY]);
     }
 }

@@ -13,6 +13,7 @@
 //! [node_files]                                                  format 4, in a data directory
 //! functions = ["4c7a09e2d1f3b865"]
 //! has_users = false
+//! member = "71e0c4a95d3b8f26"                                   only for a member of a cluster
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
@@ -84,11 +85,14 @@ pub(super) struct NodeFiles {
     pub(super) functions: Vec<Hex>,
     /// True if the file of restored users must exist.
     pub(super) has_users: bool,
+    /// The digest of the node's key, once the file of the topology must exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) member: Option<Hex>,
 }
 
 impl NodeFiles {
     const fn is_empty(&self) -> bool {
-        self.functions.is_empty() && !self.has_users
+        self.functions.is_empty() && !self.has_users && self.member.is_none()
     }
 }
 

@@ -30,6 +30,7 @@
 
 mod bad_blocks;
 pub mod cutoffs;
+mod kept_files;
 mod lock;
 mod manifest;
 mod node_files;
@@ -54,6 +55,7 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use crate::atomic_file::{Access, parent_of, replace};
 use crate::disk::BLOCK_BYTES;
 use crate::lineage::Lineage;
+pub use kept_files::KeptFiles;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
 pub use manifest::{from_sealed_toml, to_sealed_toml};
@@ -78,6 +80,8 @@ pub(crate) const LSM_DIRECTORY: &str = "lsm";
 
 /// Name of the file that stores a node's view of its cluster.
 pub const TOPOLOGY: &str = "topology";
+/// Name of the file that stores a node's secret key.
+pub const IDENTITY_KEY: &str = "identity.key";
 /// Name of the file that stores a member's copy of the users, settings and function libraries.
 pub const MEMBER_CATALOG: &str = "users";
 /// Name of the file that stores the function libraries of a standalone node.
@@ -122,8 +126,9 @@ pub struct Directory {
     lock: Mutex<Option<Lock>>,
     /// Those that the manifest on disk has. Locked after `lock`.
     node_files: Mutex<manifest::NodeFiles>,
-    /// The contents of [`FUNCTIONS`], from which it can be restored. Locked before `lock`.
-    functions: Mutex<Option<Vec<u8>>>,
+    /// Held from reading `node_files` to changing them. Locked before `lock`.
+    node_files_writer: Mutex<()>,
+    kept_files: KeptFiles,
 }
 
 /// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
@@ -233,6 +238,15 @@ pub enum DirectoryError {
          define its contents again"
     )]
     FileLost {
+        /// Path of the file.
+        path: PathBuf,
+    },
+    /// The key or the topology of a member is not that of its last run.
+    #[error(
+        "{path} is missing or damaged: put it back, or replace this member with a new node; if no other \
+         member has its data, start once with `--accept-loss`"
+    )]
+    MembershipLost {
         /// Path of the file.
         path: PathBuf,
     },
@@ -384,8 +398,16 @@ impl Directory {
     ) -> Result<Self, DirectoryError> {
         let lineages = manifest.lineages(random_id(path)? as u64);
         let (lock, node_files) = (lock.into(), manifest.node_files.clone().into());
-        let (path, functions) = (path.to_owned(), Mutex::default());
-        Ok(Self { path, manifest, is_new: false, lineages, lock, node_files, functions })
+        Ok(Self {
+            path: path.to_owned(),
+            manifest,
+            is_new: false,
+            lineages,
+            lock,
+            node_files,
+            node_files_writer: Mutex::default(),
+            kept_files: KeptFiles::new(path),
+        })
     }
 
     /// Creates the directory's contents. The directory must be locked, and may contain only the

@@ -1,6 +1,6 @@
 //! Records in the manifest the files that belong to no shard, so that their loss is noticed.
 //!
-//! The function libraries are identified by their digest. The restored users only must not be empty, because
+//! The function libraries and a member's key are identified by their digests. The restored users only must not be empty, because
 //! an operator may edit them.
 //!
 //! # Invariants
@@ -9,14 +9,14 @@
 //! - A file that appears where none was recorded is not a loss.
 
 use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::PoisonError;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::manifest::{Hex, NodeFiles};
-use super::{Directory, DirectoryError, FUNCTIONS, RESTORED_USERS, io};
-use crate::atomic_file::replace_with_spare;
+use super::{
+    Directory, DirectoryError, FUNCTIONS, IDENTITY_KEY, KeptFiles, RESTORED_USERS, TOPOLOGY, io,
+};
 
 impl Directory {
     /// Verifies that the function libraries and the restored users are those of the last run. Blocks on disk I/O.
@@ -34,21 +34,49 @@ impl Directory {
         if is_known || recorded.functions.is_empty() { Ok(()) } else { lost(FUNCTIONS) }
     }
 
-    /// Writes the file [`FUNCTIONS`] again if it has been removed. Reads no file, but blocks on disk I/O.
+    /// Verifies that a member still has its key and a topology. Without them, it would break the promises that it has
+    /// made to its peers, or found a new cluster without its users. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError`] if that fails, or [`DirectoryError::FileLost`] if the restored users have been removed.
-    pub fn restore_node_files(&self) -> Result<(), DirectoryError> {
-        let [functions, users] = [FUNCTIONS, RESTORED_USERS].map(|name| self.path.join(name));
-        let is_missing = |path: &Path| matches!(path.try_exists(), Ok(false));
-        let contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bytes) = contents.as_ref().filter(|_| is_missing(&functions)) {
-            replace_with_spare(&functions, bytes).map_err(io("write", &functions))?;
-            tracing::error!(path = %functions.display(), "a file in use was removed, and has been restored");
+    /// [`DirectoryError::MembershipLost`] for the first file that is missing or has changed.
+    pub fn verify_membership(&self) -> Result<(), DirectoryError> {
+        let recorded = self.node_files().member;
+        if recorded.is_none() || recorded == self.find_membership()? {
+            return Ok(());
         }
-        if self.node_files().has_users && is_missing(&users) {
-            return Err(DirectoryError::FileLost { path: users });
+        let name = if self.path.join(TOPOLOGY).exists() { IDENTITY_KEY } else { TOPOLOGY };
+        Err(DirectoryError::MembershipLost { path: self.path.join(name) })
+    }
+
+    /// Durably records that the node has become a member, if it has. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`] if the key cannot be read, or the manifest cannot be replaced.
+    pub fn record_membership(&self) -> Result<(), DirectoryError> {
+        let _writer = self.node_files_writer.lock();
+        let files = self.node_files();
+        if files.member.is_some() {
+            return Ok(());
+        }
+        self.write_node_files(NodeFiles { member: self.find_membership()?, ..files })
+    }
+
+    /// Returns the files that the node restores if they are removed while it runs.
+    pub const fn kept_files(&self) -> &KeptFiles {
+        &self.kept_files
+    }
+
+    /// Verifies that the restored users have not been removed. Reads no file, but blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError::FileLost`]
+    pub fn verify_restored_users(&self) -> Result<(), DirectoryError> {
+        let path = self.path.join(RESTORED_USERS);
+        if self.node_files().has_users && matches!(path.try_exists(), Ok(false)) {
+            return Err(DirectoryError::FileLost { path });
         }
         Ok(())
     }
@@ -59,8 +87,7 @@ impl Directory {
     ///
     /// [`DirectoryError`] if a file cannot be read, or the manifest cannot be replaced.
     pub fn record_node_files(&self) -> Result<(), DirectoryError> {
-        let mut contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
-        *contents = std::fs::read(self.path.join(FUNCTIONS)).ok();
+        let _writer = self.node_files_writer.lock();
         self.write_node_files(self.find_node_files()?)
     }
 
@@ -70,15 +97,14 @@ impl Directory {
     ///
     /// [`DirectoryError`]; the file then has either its old or its new version.
     pub fn replace_functions(&self, bytes: &[u8]) -> Result<(), DirectoryError> {
-        let mut contents = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.node_files_writer.lock();
         let (mut files, digest) = (self.node_files(), Hex(xxh3_64(bytes)));
         if !files.functions.is_empty() {
             files.functions.push(digest);
             self.write_node_files(files.clone())?;
         }
         let path = self.path.join(FUNCTIONS);
-        replace_with_spare(&path, bytes).map_err(io("write", &path))?;
-        *contents = Some(bytes.to_vec());
+        self.kept_files.replace(FUNCTIONS, bytes).map_err(io("write", &path))?;
         self.write_node_files(NodeFiles { functions: vec![digest], ..files })
     }
 
@@ -102,7 +128,20 @@ impl Directory {
             Err(reason) if reason.kind() == ErrorKind::NotFound => false,
             Err(reason) => return Err(io("stat", &users)(reason)),
         };
-        Ok(NodeFiles { functions, has_users })
+        Ok(NodeFiles { functions, has_users, member: self.find_membership()? })
+    }
+
+    /// Returns the digest of the node's key, if it has one and a topology.
+    fn find_membership(&self) -> Result<Option<Hex>, DirectoryError> {
+        let [topology, key] = [TOPOLOGY, IDENTITY_KEY].map(|name| self.path.join(name));
+        if !topology.try_exists().map_err(io("stat", &topology))? {
+            return Ok(None);
+        }
+        match std::fs::read(&key) {
+            Ok(bytes) => Ok(Some(Hex(xxh3_64(bytes.trim_ascii())))),
+            Err(reason) if reason.kind() == ErrorKind::NotFound => Ok(None),
+            Err(reason) => Err(io("read", &key)(reason)),
+        }
     }
 }
 

@@ -111,15 +111,29 @@ fn deleted_user_stays_deleted() {
     assert_eq!(admin.cmd_text("ACL DELUSER old unknown"), "1");
     admin.cmd_ok("ACL SETUSER new <a >b");
     old.read_to_end();
+    let data = &cluster.members[1].data.clone();
+    for file in ["users", "identity.key", "topology"].map(|name| data.join(name)) {
+        std::fs::remove_file(&file).unwrap();
+        wait_for("the file is restored", || file.exists());
+    }
     cluster.members[..2].iter_mut().for_each(Member::kill);
 
-    let data = &cluster.members[1].data;
     run_cli(&["check", "--data", utf8(data)]).assert_success();
     for name in ["users", "identity.key", "topology"] {
         let (file, bytes) = (data.join(name), std::fs::read(data.join(name)).unwrap());
-        std::fs::write(&file, &bytes[..bytes.len() / 2]).unwrap();
-        run_cli(&["check", "--data", utf8(data)]).assert_failure(name);
+        let mut changed = bytes.clone();
+        changed[9] = if bytes[9] == b'0' { b'1' } else { b'0' };
+        for damaged in [&bytes[..bytes.len() / 2], &changed] {
+            std::fs::write(&file, damaged).unwrap();
+            run_cli(&["check", "--data", utf8(data)]).assert_failure(name);
+        }
+        std::fs::remove_file(&file).unwrap();
+        // The manual has an operator remove the users.
+        if name != "users" {
+            run_cli(&["check", "--data", utf8(data)]).assert_failure(name);
+        }
         std::fs::write(&file, bytes).unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
 
     // Alone, a member has its stored users, but cannot change them.

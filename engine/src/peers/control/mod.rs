@@ -13,7 +13,6 @@ mod topology_log;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +30,7 @@ use gridkv_cluster::{Instant, Now, swim};
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
+use gridkv_storage::directory::KeptFiles;
 
 use self::seeds::Seeds;
 use self::state_writer::StateWriter;
@@ -107,7 +107,7 @@ pub(crate) struct ControlSetup {
     pub(crate) listener: Arc<OwnedFd>,
     /// Time allowed for a peer to send its preamble.
     pub(crate) connect_timeout: Duration,
-    pub(crate) topology_file: PathBuf,
+    pub(crate) files: KeptFiles,
     pub(super) seeds: Seeds,
 }
 
@@ -130,7 +130,7 @@ impl Control {
             datagram_auth: DatagramAuth::new(setup.run_id),
             credentials: setup.credentials,
             datagrams: setup.datagrams,
-            state_writer: StateWriter::new(setup.topology_file),
+            state_writer: StateWriter::new(setup.files),
             seeds: setup.seeds,
             acceptor: Acceptor::new(setup.connect_timeout),
             reply_links: BTreeMap::new(),

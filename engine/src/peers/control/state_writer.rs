@@ -1,14 +1,13 @@
 //! Persists the node's Paxos state for the topology on a separate thread, because a sync takes
 //! milliseconds and the control core also serves clients.
 
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use gridkv_storage::atomic_file::replace_with_spare;
+use gridkv_storage::directory::{KeptFiles, TOPOLOGY};
 
 use crate::peers::control;
 use crate::runtime::node::Node;
@@ -23,17 +22,17 @@ const BUSY: u8 = 1;
 const DONE: u8 = 2;
 const FAILED: u8 = 3;
 
-/// A file whose contents are atomically replaced, one version at a time.
+/// The file of the topology, whose contents are atomically replaced, one version at a time.
 pub(super) struct StateWriter {
-    file: PathBuf,
+    files: KeptFiles,
     state: Arc<AtomicU8>,
     /// Started by the first write.
     thread: Option<(Sender<Vec<u8>>, JoinHandle<()>)>,
 }
 
 impl StateWriter {
-    pub(crate) fn new(file: PathBuf) -> Self {
-        Self { file, state: Arc::new(AtomicU8::new(IDLE)), thread: None }
+    pub(crate) fn new(files: KeptFiles) -> Self {
+        Self { files, state: Arc::new(AtomicU8::new(IDLE)), thread: None }
     }
 
     /// Starts replacing the file's contents with `bytes`.
@@ -42,11 +41,11 @@ impl StateWriter {
         assert_eq!(previous, IDLE, "one write is in flight at a time");
         if self.thread.is_none() {
             self.thread =
-                spawn_writer(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
+                spawn_writer(self.files.clone(), Arc::clone(&self.state), Arc::downgrade(node));
         }
         let Some((sender, _)) = &self.thread else {
             // If the thread could not be started, write synchronously on the core.
-            let result = replace_with_spare(&self.file, &bytes).inspect_err(
+            let result = self.files.replace(TOPOLOGY, &bytes).inspect_err(
                 |error| tracing::error!(%error, "cannot persist the topology; stopping"),
             );
             return self.state.store(if result.is_ok() { DONE } else { FAILED }, Ordering::Release);
@@ -84,25 +83,30 @@ impl Drop for StateWriter {
 
 /// Starts the writer thread. Returns `None` if it cannot be spawned.
 fn spawn_writer(
-    file: PathBuf,
+    files: KeptFiles,
     state: Arc<AtomicU8>,
     node: Weak<Node>,
 ) -> Option<(Sender<Vec<u8>>, JoinHandle<()>)> {
     let (sender, receiver) = bounded(1);
-    let run = move || run_writer(&file, &receiver, &state, &node);
+    let run = move || run_writer(&files, &receiver, &state, &node);
     let thread = std::thread::Builder::new().name("gridkv-state".to_owned()).spawn(run);
     thread.ok().map(|thread| (sender, thread))
 }
 
 /// Writes each requested version, retrying until it succeeds or the node stops. Retrying is safe
 /// because each attempt writes the whole file and no promise is sent before it is durable.
-fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
+fn run_writer(
+    files: &KeptFiles,
+    requests: &Receiver<Vec<u8>>,
+    state: &AtomicU8,
+    node: &Weak<Node>,
+) {
     while let Ok(bytes) = requests.recv() {
         let mut has_logged = false;
-        while let Err(error) = replace_with_spare(file, &bytes) {
+        while let Err(error) = files.replace(TOPOLOGY, &bytes) {
             if !std::mem::replace(&mut has_logged, true) {
                 tracing::error!(
-                    file = %file.display(), %error,
+                    file = %files.path(TOPOLOGY).display(), %error,
                     "cannot persist the topology; this node takes no part in topology changes \
                      until it can"
                 );

@@ -35,6 +35,7 @@ impl CoreThreads {
             hosted_core: self.hosted_core.take(),
             socket_files: self.socket_files.take(),
             progress_recorder: self.progress_recorder.take(),
+            has_started: self.has_started,
             data: self.data.take(),
         }
     }
@@ -85,7 +86,9 @@ impl CoreThreads {
             failed_write_count,
             has_unsynced_writes,
         };
-        tracing::error!(%error, "the shutdown was not clean");
+        if self.has_started {
+            tracing::error!(%error, "the shutdown was not clean");
+        }
         Err(error)
     }
 

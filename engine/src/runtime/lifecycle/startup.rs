@@ -79,6 +79,8 @@ pub(crate) struct CoreThreads {
     /// Removed once no core is listening.
     pub(super) socket_files: Option<Guard>,
     pub(super) progress_recorder: Option<ProgressRecorder>,
+    /// False after a failed start, whose own error says why a core has stopped.
+    pub(super) has_started: bool,
     /// Dropped last, so that the data directory stays locked while a core runs.
     pub(crate) data: Option<Arc<DataDir>>,
 }
@@ -226,7 +228,15 @@ impl CoreThreads {
         data: Option<Arc<DataDir>>,
         socket_files: Option<Guard>,
     ) -> Self {
-        Self { node, threads: Vec::new(), hosted_core, data, socket_files, progress_recorder: None }
+        Self {
+            node,
+            threads: Vec::new(),
+            hosted_core,
+            data,
+            socket_files,
+            progress_recorder: None,
+            has_started: false,
+        }
     }
 
     /// Starts all cores and waits until each has reported the result of its startup.
@@ -238,8 +248,7 @@ impl CoreThreads {
         registry: Registry,
         services: Vec<Service>,
     ) -> Result<Option<HostedCore>, OpenError> {
-        let data = self.data.clone().filter(|_| self.node.config.is_on_disk());
-        let recorder = data.map(ProgressRecorder::start).transpose();
+        let recorder = self.data.clone().map(ProgressRecorder::start).transpose();
         self.progress_recorder = recorder.map_err(|error| core_error(0, &error))?;
         let registry = Arc::new(registry);
         let services: Arc<[Service]> = services.into();
@@ -282,6 +291,7 @@ impl CoreThreads {
             results.push(Err(OpenError::Core { core: 0, reason }));
         }
         let started: Result<(), OpenError> = results.into_iter().collect();
+        self.has_started = started.is_ok();
         if started.is_err()
             && let Some(hosted) = &hosted
         {

@@ -102,6 +102,7 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
         return Ok((directory, info.part.map_or(Role::Standalone, |_| Role::Member)));
     }
     let directory = Directory::open(path).map_err(|error| error_chain(&error))?;
+    directory.verify_membership().map_err(|error| error_chain(&error))?;
     Ok(match read_token_secret(&path.join(TOPOLOGY))? {
         Some(secret) => {
             check_member_files(path)?;
