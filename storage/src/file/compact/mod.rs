@@ -138,6 +138,8 @@ struct Job {
     has_skipped: bool,
     /// True if it only finds out whether the file is readable, and copies nothing.
     is_dry_run: bool,
+    /// True if a dry run has found the file readable.
+    is_verified: bool,
     /// When the dead data was last measured.
     measured_at: Instant,
     /// Length of the chunk that was last requested, in bytes.
@@ -291,6 +293,7 @@ impl<D: Disk> FileStorage<D> {
                 if is_paused || (self.log.has_backlog() && !job.is_urgent) {
                     return false;
                 }
+                self.protect_reserve(job);
                 self.read_chunk(job, CHUNK_BYTES);
                 matches!(job.stage, Stage::Done)
             }
@@ -435,7 +438,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn new_job(&self, Candidate { retained, file, segment, .. }: Candidate) -> Job {
-        let FileMeta { state, live_bytes, .. } = *self.log.file(file);
+        let FileMeta { state, live_bytes, damage, .. } = *self.log.file(file);
         let is_closed = matches!(state, FileState::Sealed | FileState::Damaged);
         let is_empty = retained == 0 && live_bytes == 0 && is_closed;
         let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
@@ -448,6 +451,7 @@ impl<D: Disk> FileStorage<D> {
             is_urgent: true,
             has_skipped: false,
             is_dry_run: false,
+            is_verified: damage.is_readable == Some(true),
             measured_at: self.log.now(),
             chunk_bytes: 0,
             probe: None,

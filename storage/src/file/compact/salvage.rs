@@ -8,8 +8,9 @@
 //!   key. The older segments are compacted instead, after which it shadows nothing.
 //!
 //! An error of the disk may end at any time. The records on bad blocks are therefore read again at growing intervals.
-//! A file is tried again once such a read succeeds, and after an outage. On a full disk, a dry run first shows that
-//! its copies will free it.
+//! A file is tried again once such a read succeeds, and after an outage.
+//!
+//! On a full disk, the copies of any file may use the reserve only after a dry run has shown that they will free it.
 
 use std::time::Duration;
 
@@ -137,14 +138,29 @@ impl<D: Disk> FileStorage<D> {
         })
     }
 
+    fn candidate_of(&self, job: &Job) -> Candidate {
+        let retained =
+            retained_bytes(job.file, self.log.file(job.file), &self.log.oldest_segments());
+        Candidate { retained, gain: 0, file: job.file, segment: job.segment }
+    }
+
+    /// Turns a job into a dry run if its copies would need the reserve, and may not free its file.
+    pub(super) fn protect_reserve(&self, job: &mut Job) {
+        if self.log.is_short() && !job.is_dry_run && (job.has_skipped || !job.is_verified) {
+            let candidate = self.candidate_of(job);
+            if !self.can_afford(&candidate) {
+                *job = Job { is_dry_run: true, ..self.new_job(candidate) };
+            }
+        }
+    }
+
     /// An intact file is now compacted. One that is readable again competes for the space of a full disk.
     pub(super) fn finish_dry_run(&mut self, job: &Job) {
-        let file = self.log.file(job.file);
-        if file.state == FileState::Sealed {
-            let retained = retained_bytes(job.file, file, &self.log.oldest_segments());
-            let candidate = Candidate { retained, gain: 0, file: job.file, segment: job.segment };
-            let is_feasible = self.can_copy(job.file, retained) && self.returns_space(&candidate);
-            self.compaction.job = is_feasible.then(|| self.new_job(candidate));
+        if self.log.file(job.file).state == FileState::Sealed {
+            let own = self.candidate_of(job);
+            let is_feasible = self.can_copy(own.file, own.retained) && self.returns_space(&own);
+            self.compaction.job =
+                is_feasible.then(|| Job { is_verified: true, ..self.new_job(own) });
             return;
         }
         self.log.file_mut(job.file).damage.is_readable = Some(!job.has_skipped);
@@ -153,11 +169,11 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// The copies may not free the file, so on a full disk they may take only half of the reserve.
-    pub(super) fn can_afford(&self, candidate: &Candidate) -> bool {
+    /// Returns true if the copies would leave the shares of compaction and deletions, even if they free nothing.
+    fn can_afford(&self, candidate: &Candidate) -> bool {
         let file = self.log.file(candidate.file);
         !self.log.is_short()
-            || (2 * copy_bytes(file, candidate.retained) <= self.log.compaction_space(file)
+            || (copy_bytes(file, candidate.retained) <= self.log.spare_bytes()
                 && self.can_copy(candidate.file, candidate.retained)
                 && self.returns_space(candidate))
     }

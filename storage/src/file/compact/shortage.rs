@@ -93,11 +93,7 @@ impl<D: Disk> FileStorage<D> {
         candidates.extend(oldest.map(|(candidate, _)| candidate));
         let is_feasible =
             |it: &Candidate| self.can_copy(it.file, it.retained) && self.returns_space(it);
-        let chosen = candidates.into_iter().find(is_feasible)?;
-        // A corrupt record keeps its file, and the copies of the other records would then have used up the reserve.
-        let is_sealed = self.log.file(chosen.file).state == FileState::Sealed;
-        let is_dry_run = is_sealed && chosen.retained > 0 && !self.can_afford(&chosen);
-        Some(Job { is_dry_run, ..self.new_job(chosen) })
+        candidates.into_iter().find(is_feasible).map(|it| self.new_job(it))
     }
 
     /// Returns false if the disk is too full for `retained` bytes of a file's records.
@@ -118,10 +114,8 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns a lower bound on the writable space that the rest of the running job adds.
     pub(super) fn expected_bytes(&self) -> u64 {
-        let file = self.compaction.job.as_ref().and_then(|job| {
-            Some(self.log.file(job.file))
-                .filter(|it| !job.is_dry_run || it.state == FileState::Sealed)
-        });
+        let file =
+            self.compaction.job.iter().find(|it| !it.is_dry_run).map(|job| self.log.file(job.file));
         file.filter(|file| file.state != FileState::Active && self.log.is_short()).map_or(0, |it| {
             capacity(it).saturating_sub(copy_bytes(it, it.compacted_bytes() + it.tombstone_bytes))
         })

@@ -150,6 +150,13 @@ impl<D: Disk> Wal<D> {
             || self.totals.empty_bytes >= self.reserved_bytes(Priority::Client)
     }
 
+    /// Returns the writable bytes beyond the shares of compaction, deletions and heads.
+    pub(in crate::file) fn spare_bytes(&self) -> u64 {
+        // That reserve excludes what has been lent against the running job.
+        self.writable_bytes()
+            .saturating_sub(self.reserved_bytes(Priority::Consensus) + self.expected_bytes)
+    }
+
     /// Returns the space into which compaction can copy the records of `file`, in bytes.
     pub(in crate::file) fn compaction_space(&self, file: &FileMeta) -> u64 {
         let is_active = file.state == FileState::Active;

@@ -172,11 +172,13 @@ fn full_disk_compacts_the_files_beside_a_corrupt_one() {
         model.remove(&corrupt[..]);
         // The corrupt file is the first that has garbage.
         let (first, rest): (Vec<_>, Vec<_>) =
-            model.keys().step_by(5).cloned().partition(|key| fx.location_of(key).0 == file);
-        for keys in [first, rest] {
-            for key in keys {
+            model.keys().cloned().partition(|key| fx.location_of(key).0 == file);
+        for (keys, step) in [(first, tenth as usize % 4 + 2), (rest, 5)] {
+            for key in keys.into_iter().step_by(step) {
                 fx.delete(&key);
                 model.remove(&key);
+                // A commit takes a whole block.
+                fx.commit();
             }
             fx.commit();
             (0..1_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
