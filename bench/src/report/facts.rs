@@ -49,7 +49,7 @@ pub(super) fn setup(setup: &Setup, params: &[SweepParam]) -> Vec<Fact> {
 }
 
 fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String {
-    let share = |OperationShare { operation, command, share }: &OperationShare| {
+    let share = |OperationShare { operation, command, share, .. }: &OperationShare| {
         let command = command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
         format!("{} {operation}{command}", percent(*share))
     };

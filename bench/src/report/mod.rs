@@ -147,6 +147,9 @@ pub struct OperationShare {
     pub command: Option<String>,
     /// The fraction of requests, from 0 to 1.
     pub share: f64,
+    /// False if it may need numbered keys that `--load` does not write.
+    #[serde(skip)]
+    pub has_loaded_keys: bool,
 }
 
 impl WorkloadReport {
@@ -160,6 +163,7 @@ impl WorkloadReport {
                 _ => None,
             },
             share,
+            has_loaded_keys: workload.loads_keys_of(operation),
         });
         let seconds = |(min, max): (Duration, Duration)| (min.as_secs_f64(), max.as_secs_f64());
         Self {

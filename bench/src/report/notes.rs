@@ -406,6 +406,12 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
 
 fn miss_finding(setup: &Setup, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let workload = &setup.workload;
+    if let Some(unloaded) = workload.mix.iter().find(|it| !it.has_loaded_keys)
+        && row.preparation.loading.is_some()
+    {
+        let text = "--load has not written the keys that an operation names, and a miss is cheaper than a hit.";
+        return Some(finding(NoteCode::MissingKeys, text, Some(unloaded.operation.clone())));
+    }
     // Custom commands on other data types miss until one of them has written the key.
     let causes_misses = |it: &OperationShare| {
         it.command.is_some() || Operation::from_name(&it.operation) == Some(Operation::Delete)

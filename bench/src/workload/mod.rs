@@ -23,6 +23,7 @@ use crate::keys::{Distribution, KeyBuffer};
 
 pub use collection::{Collection, CollectionType};
 pub use command::CustomCommand;
+use command::{KeyPrefix, Need};
 pub use generator::{Generator, Request, RequestSpec};
 pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
@@ -106,14 +107,33 @@ impl Workload {
         self.key_count + self.collections.iter().map(|it| it.key_count).sum::<u64>()
     }
 
-    /// Returns what all reads of strings put before the numbered keys, if that is the same.
-    fn key_prefix(&self) -> Option<command::KeyPrefix> {
-        let mut prefixes = self.mix.operations().flat_map(|it| match it {
-            Operation::Command(index) => self.commands[usize::from(index)].key_prefixes().collect(),
-            _ => vec![None],
-        });
-        let first = prefixes.next()?;
-        first.clone().filter(|_| self.trace.is_none() && prefixes.all(|it| it == first))
+    fn key_uses(&self, operation: Operation) -> Vec<(Need, Option<KeyPrefix>)> {
+        match operation {
+            Operation::Command(index) => self.commands[usize::from(index)].key_uses().collect(),
+            _ => vec![(Need::String, Some(KeyPrefix::default()))],
+        }
+    }
+
+    /// Returns what the loaded strings have before the numbered key, unless that is nothing. Only one prefix is loaded.
+    fn key_prefix(&self) -> Option<KeyPrefix> {
+        let uses: Vec<_> = self.mix.operations().flat_map(|it| self.key_uses(it)).collect();
+        let takes_string = |(need, prefix): &&(Need, Option<KeyPrefix>)| match need {
+            Need::String => true,
+            Need::AnyValue => !uses.contains(&(Need::Unknown, prefix.clone())),
+            Need::Nothing | Need::Unknown => false,
+        };
+        // The built-in operations need the keys without a prefix.
+        let prefixes = uses.iter().filter(takes_string).filter_map(|it| it.1.clone());
+        let chosen = prefixes.min_by_key(|it| *it != KeyPrefix::default());
+        chosen.filter(|it| self.trace.is_none() && *it != KeyPrefix::default())
+    }
+
+    /// Returns false if an operation may need numbered keys that the load does not write.
+    pub(crate) fn loads_keys_of(&self, operation: Operation) -> bool {
+        let loaded = Some(self.key_prefix().unwrap_or_default());
+        self.key_uses(operation)
+            .iter()
+            .all(|(need, prefix)| *need == Need::Nothing || *prefix == loaded)
     }
 
     /// Returns a generator of one [`Operation::Set`] per key of `keys`, in order. It wraps around

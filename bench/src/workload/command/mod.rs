@@ -26,11 +26,37 @@ use super::CollectionType;
 
 pub(super) use render::{Choices, Renderer};
 
-/// The commands whose keys are loaded. Those of others may need another type, or no value.
-const STRING_READS: [&str; 6] = ["GET", "MGET", "GETRANGE", "GETEX", "GETDEL", "STRLEN"];
+const STRING_READS: &str = "get mget getrange getex getdel strlen";
+const STRING_WRITES: &str = "set setex psetex mset getset";
+const FOR_ANY_TYPE: &str =
+    "copy del dump exists expire expireat persist pexpire pexpireat pttl touch ttl type unlink";
+
+/// What a command expects of a numbered key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    String,
+    AnyValue,
+    /// It overwrites the key.
+    Nothing,
+    /// It may need another type, or no value.
+    Unknown,
+}
+
+impl Need {
+    fn of(command: &[Argument]) -> Self {
+        let name = parse::command_name(command);
+        let lists = [
+            (STRING_READS, Self::String),
+            (FOR_ANY_TYPE, Self::AnyValue),
+            (STRING_WRITES, Self::Nothing),
+        ];
+        let found = lists.into_iter().find(|(names, _)| names.split(' ').any(|it| it == name));
+        found.map_or(Self::Unknown, |it| it.1)
+    }
+}
 
 /// The start of an argument such as `{tag:64}:{key}`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyPrefix {
     tag_count: Option<u64>,
     text: String,
@@ -108,15 +134,9 @@ impl CustomCommand {
         self.segments().any(|it| matches!(it, Segment::Key { .. }))
     }
 
-    /// Returns what precedes each numbered key that is read as a string. It is `None` if anything follows the key.
-    pub(super) fn key_prefixes(&self) -> impl Iterator<Item = Option<KeyPrefix>> {
-        let reads_strings = |command: &&Vec<Argument>| {
-            matches!(&command[0][..], [Segment::Literal(name)]
-                if STRING_READS.iter().any(|it| it.eq_ignore_ascii_case(name)))
-        };
-        let is_key = |it: &Segment| matches!(it, Segment::Key { .. });
-        let arguments = self.commands.iter().filter(reads_strings).flatten();
-        arguments.filter(move |it| it.iter().any(is_key)).map(|argument| {
+    /// Returns each use of a numbered key, with the text that precedes it. That is `None` if anything follows the key.
+    pub(super) fn key_uses(&self) -> impl Iterator<Item = (Need, Option<KeyPrefix>)> {
+        let prefix_of = |argument: &Argument| {
             let tag_count = (argument[0] == Segment::Tag).then_some(self.tag_count);
             let text = match &argument[tag_count.iter().len()..] {
                 [Segment::Key { .. }] => String::new(),
@@ -124,6 +144,10 @@ impl CustomCommand {
                 _ => return None,
             };
             Some(KeyPrefix { tag_count, text })
+        };
+        self.commands.iter().flat_map(move |command| {
+            let has_key = |it: &&Argument| it.iter().any(|it| matches!(it, Segment::Key { .. }));
+            command.iter().filter(has_key).map(move |it| (Need::of(command), prefix_of(it)))
         })
     }
 

@@ -89,3 +89,24 @@ fn invalid_templates_are_rejected() {
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
+
+#[test]
+fn load_writes_the_keys_that_can_be_strings() {
+    for (template, prefix, is_complete) in [
+        ("GET user:{key}; SET other:{key} 1", "user:", true),
+        ("EXPIRE session:{key} 9", "session:", true),
+        ("COPY a:{key} a:{key2}", "a:", true),
+        ("HSET user:{key} f v; EXPIRE user:{key} 9", "", false),
+        ("GET a:{key}; GET b:{key}", "a:", false),
+        ("GET a:{key}; GET {key}", "", false),
+        ("GET user:{key}:name", "", false),
+    ] {
+        let mut options = parse_measure("in-core", "--mix own=1 --keys 1 --key-size 5").workload;
+        options.custom_commands.push(CustomCommand::parse(&format!("own={template}")).unwrap());
+        let workload = options.workload().unwrap();
+        let mut generator = workload.load_requests(0..1);
+        let spec = generator.next_spec();
+        assert_eq!(generator.key(spec), format!("{prefix}key:0").as_bytes(), "{template}");
+        assert_eq!(workload.mix.operations().all(|it| workload.loads_keys_of(it)), is_complete);
+    }
+}
