@@ -2,7 +2,7 @@
 //!
 //! A store that keeps checksums fails the read of a damaged file just as it fails during an outage. The two are told
 //! apart by other calls: a file is damaged if it fails repeatedly while the store answers listings, and still serves
-//! the file that was read before.
+//! another file.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::index::INDEX_FOLDER;
+use super::manifest::COMPLETE_FOLDER;
 use super::target::{Failure, POLL_INTERVAL, Store, StoreError, StoreResult};
 
 /// The first pause, which doubles up to [`BACKOFF_FACTOR_MAX`] times its length.
@@ -19,6 +20,8 @@ const BACKOFF_FACTOR_MAX: u32 = 64;
 const RETRY_FACTOR: u32 = 10;
 /// The number of failed reads that show damage, without and with patience.
 const DAMAGE_COUNTS: (u32, u32) = (5, 8);
+/// The number of files in each folder that are tried before an outage is assumed.
+const SAMPLE_COUNT: usize = 3;
 
 /// How long an outage may last, and the receiver of a line when one begins.
 type Patience = (Duration, fn(&str));
@@ -28,6 +31,8 @@ pub struct RetryingStore<S: ?Sized = dyn Store> {
     quit: Arc<AtomicBool>,
     patience: Option<Patience>,
     has_answered: Cell<bool>,
+    /// See [`RetryingStore::for_uploads`].
+    pub(super) is_uploader: bool,
     /// The key of the last successful read.
     last_read: RefCell<Option<String>>,
     pub(super) backoff: Duration,
@@ -37,7 +42,15 @@ pub struct RetryingStore<S: ?Sized = dyn Store> {
 impl<S: Store + ?Sized> RetryingStore<S> {
     pub(super) fn new(store: Box<S>, quit: Arc<AtomicBool>) -> Self {
         let (has_answered, last_read) = (Cell::new(false), RefCell::new(None));
-        Self { quit, patience: None, has_answered, last_read, backoff: BACKOFF_MIN, store }
+        Self {
+            quit,
+            patience: None,
+            is_uploader: false,
+            has_answered,
+            last_read,
+            backoff: BACKOFF_MIN,
+            store,
+        }
     }
 
     /// Makes calls outlast outages of up to `time`, which are reported to `warn`. A store that has never
@@ -47,10 +60,25 @@ impl<S: Store + ?Sized> RetryingStore<S> {
         Self { patience: Some((time, warn)), ..self }
     }
 
-    /// Returns false if a file other than `key` has become unreadable too.
+    /// Makes files count as damaged even if none can be read, so that uploads resume in a store that has lost
+    /// all of them. An upload confirms such damage after a write.
+    #[must_use]
+    pub(crate) fn for_uploads(self) -> Self {
+        Self { is_uploader: true, ..self }
+    }
+
+    /// Returns false if the files other than `key` seem to be unreadable too.
     fn serves_other_file(&self, key: &str) -> bool {
-        let other = self.last_read.borrow().clone().filter(|it| it != key);
-        other.is_none_or(|it| !self.store.get(&it).is_err_and(|error| error.is_transient()))
+        let serves = |key: &str| !self.store.get(key).is_err_and(|error| error.is_transient());
+        if let Some(last) = self.last_read.borrow().as_deref().filter(|it| *it != key) {
+            return serves(last);
+        }
+        let serves_any_in = |folder: &str| {
+            let names = self.store.list(folder).unwrap_or_default();
+            let others = names.iter().map(|it| format!("{folder}/{it}")).filter(|it| it != key);
+            others.take(SAMPLE_COUNT).any(|it| serves(&it))
+        };
+        self.is_uploader || [INDEX_FOLDER, COMPLETE_FOLDER].into_iter().any(serves_any_in)
     }
 
     /// `read` is the key if the call reads a file.

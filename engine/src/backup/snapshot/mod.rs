@@ -457,6 +457,7 @@ fn start_uploader(
     };
     let quit = Arc::default();
     let store = open_store(target, config.uploads.timeout, Arc::clone(&quit))
+        .map(crate::backup::remote::RetryingStore::for_uploads)
         .map_err(|it| option_error(&it))?;
     tracing::info!(%target, "snapshot uploads enabled");
     let started = Uploader::start(store, quit, data.directory(), config.uploads.keep);

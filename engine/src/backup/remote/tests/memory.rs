@@ -54,7 +54,7 @@ impl State {
 
 impl Memory {
     pub(super) fn open() -> TestStore {
-        let mut store = RetryingStore::new(Box::<Self>::default(), Arc::default());
+        let mut store = RetryingStore::new(Box::<Self>::default(), Arc::default()).for_uploads();
         store.backoff = Duration::ZERO;
         store
     }

@@ -101,6 +101,20 @@ fn retries_tell_damage_from_an_outage() {
 }
 
 #[test]
+fn outage_before_the_first_read_is_no_damage() {
+    let mut store = Memory::open();
+    store.upload(&part("", "x", 1), "ab").unwrap();
+    let state = store.state().clone();
+    store = Memory::open();
+    store.is_uploader = false;
+    *store.state() = state.clone();
+    store.state().unreadable = state.files.keys().cloned().collect();
+    assert_eq!(list_parts(&store).unwrap_err().failure, Failure::Unavailable);
+    store.state().unreadable.retain(|key| key.starts_with("index/"));
+    assert_eq!(list_parts(&store).unwrap().len(), 1);
+}
+
+#[test]
 fn patience_begins_with_the_first_answer() {
     let store = Memory::open().with_patience(Duration::MAX, |_| ());
     store.state().outage = 0..1;
