@@ -50,7 +50,8 @@ pub fn check_all(stores: &[Handle], prefix: &str) {
         check_changing_results(&store, &prefix);
         check_times(&store, &prefix);
         for len in [1, 1 << 20] {
-            check_expiring_reads(&store, &prefix, &vec![7; len]);
+            check_expiring_reads(&store, &format!("{prefix}lease"), &vec![7; len]);
+            check_expiring_reads(&store, "untagged lease", &vec![7; len]);
         }
         check_plain_writer(&store, &stores[(index + 1) % stores.len()]);
         check_long_transaction(&store, &prefix);
@@ -212,8 +213,8 @@ fn check_long_transaction(store: &Blocking, prefix: &str) {
 }
 
 /// A transaction commits although a key that it has read expires during each attempt.
-fn check_expiring_reads(store: &Blocking, prefix: &str, value: &[u8]) {
-    let (lease, attempt_count) = (format!("{prefix}lease"), Cell::new(0));
+fn check_expiring_reads(store: &Blocking, lease: &str, value: &[u8]) {
+    let attempt_count = Cell::new(0);
     let work = async |tx: Transaction| {
         let number = attempt_count.replace(attempt_count.get() + 1);
         if number == 10 * ROUND_COUNT {
@@ -221,13 +222,15 @@ fn check_expiring_reads(store: &Blocking, prefix: &str, value: &[u8]) {
         }
         let expires_at = SystemTime::now() + Duration::from_millis(100);
         let options = SetOptions::default().with_expiry(Expiry::At(expires_at.into()));
-        store.handle().set_with(&lease, "held", options).await?;
-        if tx.get(&lease).await?.is_none() {
+        store.handle().set_with(lease, "held", options).await?;
+        if tx.get(lease).await?.is_none() {
             return Ok(false);
         }
         wait_for("the expiry", || SystemTime::now() > expires_at + Duration::from_millis(20));
-        tx.exists(format!("{prefix}order{number}")).await?;
-        tx.set(format!("{prefix}order{number}"), value).await.map(|()| true)
+        // In a cluster, a key without a hash tag is alone in its transaction.
+        let order = if lease.contains(' ') { lease.to_owned() } else { format!("{lease}{number}") };
+        tx.exists(&order).await?;
+        tx.set(order, value).await.map(|()| true)
     };
     // On a slow machine, the key can expire before it is read.
     wait_for("a commit", || {

@@ -201,6 +201,10 @@ impl Conditional<'_> {
         // A small record costs several times its bytes.
         let is_large = self.writes.bytes().len() > view.slice.piece_work() / 4;
         if is_large {
+            // Another replica may have a later plain write, which a query of the store would miss.
+            let plain =
+                self.reads.iter().filter(|it| it.value.is_some() && !it.version.is_from_leader());
+            view.load_for_batch(plain.map(|it| (it.key, Usage::Version)))?;
             let mut work = LargeConditional(self, view.batch.version().timestamp);
             match attempt.run(shards, self.token, &mut work, reply)? {
                 PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),

@@ -293,6 +293,15 @@ impl BatchAccess {
         Err(self.request(key))
     }
 
+    /// Records that `version` of a key has been read, if that is a plain write (R2).
+    #[inline]
+    fn add_witness(&mut self, key: Key<'_>, version: Version) {
+        let is_plain = version > Version::ZERO && !version.is_from_leader();
+        if is_plain && self.witnesses.last().is_none_or(|(token, _)| *token != key.token) {
+            self.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
+        }
+    }
+
     fn request(&mut self, key: Key<'_>) -> Halt {
         self.has_missed = true;
         self.has_missed_page |= is_hidden(key.bytes);
@@ -419,7 +428,7 @@ impl View {
         })
     }
 
-    /// Returns the version of a leader's value that has expired, unless something else has removed it. Unlike a read,
+    /// Returns the version of a value that has expired, unless something else has removed it. Unlike a read,
     /// this does not delete the value.
     pub(crate) fn expired_version(&mut self, key: Key<'_>) -> Result<Option<Version>> {
         if self.has_written(key) {
@@ -432,7 +441,9 @@ impl View {
             return self.query(token, None, find);
         }
         self.batch.check(key, true)?;
-        Ok(self.store().expired_version(key))
+        let version = self.store().expired_version(key);
+        self.batch.add_witness(key, version.unwrap_or_default());
+        Ok(version)
     }
 
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
@@ -474,10 +485,7 @@ impl View {
                     return Err(missing.need_record(key.token, key.bytes));
                 }
             };
-            let is_plain = version > Version::ZERO && !version.is_from_leader();
-            if is_plain && batch.witnesses.last().is_none_or(|(token, _)| *token != key.token) {
-                batch.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
-            }
+            batch.add_witness(key, version);
             (version, record)
         };
         if std::mem::take(&mut batch.is_read_counted) {
@@ -529,6 +537,6 @@ impl Store {
         };
         let is_flushed = version.timestamp <= shard.flushed_at
             || shard.replica.cutoffs().tombstone(key.bytes, version).is_some();
-        (version.is_from_leader() && !is_flushed).then_some(version)
+        (!is_flushed).then_some(version)
     }
 }
