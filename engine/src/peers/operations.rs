@@ -28,6 +28,9 @@ use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::plugin::MemberLifecycle;
 use crate::runtime::state::CoreState;
 
+/// How long a verdict on the health waits for new reports. Probes commonly time out after a second.
+const REPORT_WAIT_MAX: Duration = Duration::from_millis(300);
+
 /// Time allowed for the other members to learn that the node is stopping, and to receive the
 /// replies to their earlier requests.
 const LEAVE_GRACE: Duration = Duration::from_millis(250);
@@ -155,7 +158,8 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
         return Ok(problems);
     }
     // The recovery may have ended since the last reports.
-    poll_reports(handle).await?;
+    let poll = async { poll_reports(handle).await.map(drop) };
+    futures_lite::future::or(poll, calls::pause(handle, REPORT_WAIT_MAX)).await?;
     known_problems(handle).await
 }
 

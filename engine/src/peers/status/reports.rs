@@ -109,22 +109,19 @@ pub(crate) fn advance(core: &CoreState) {
 pub(crate) async fn poll_reports(handle: &Handle) -> Result<BTreeMap<NodeId, Report>, Error> {
     let state = handle.caller().cluster_state().await?;
     let peers = state.alive.iter().copied().filter(|node| Some(*node) != state.local).collect();
-    let mut reports = BTreeMap::new();
+    let (mut reports, members) = (BTreeMap::new(), &state.topology.members);
+    let cache = || handle.node().reports().by_member.lock().unwrap_or_else(PoisonError::into_inner);
+    cache().retain(|name, _| members.iter().any(|it| it.name == *name));
+    // The caller may stop waiting for the other members.
     let on_reply = |node, reply| {
         if let CallReply::Report(report) = reply {
+            let member = members.iter().find(|it| it.node() == node);
+            cache().extend(member.map(|it| (it.name.clone(), (Instant::now(), report.clone()))));
             reports.insert(node, report);
         }
         false
     };
     gather(handle, peers, &Call::Report, on_reply).await?;
-    let is_member = |name: &String| state.topology.members.iter().any(|it| it.name == *name);
-    let mut cached =
-        handle.node().reports().by_member.lock().unwrap_or_else(PoisonError::into_inner);
-    cached.retain(|name, _| is_member(name));
-    for member in &state.topology.members {
-        let report = reports.get(&member.node()).cloned();
-        cached.extend(report.map(|it| (member.name.clone(), (Instant::now(), it))));
-    }
     Ok(reports)
 }
 
