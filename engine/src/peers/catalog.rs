@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ use gridkv_storage::directory::{KeptFiles, MEMBER_CATALOG, TOPOLOGY};
 
 use super::calls::{await_retry, call};
 use super::host::PeerHost;
-use super::start::ClusterNode;
+use super::start::{ClusterNode, data_error};
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::executor::{Priority, sleep};
@@ -80,16 +81,12 @@ impl SharedCatalog {
     /// Loads and installs the users that are stored in a data directory.
     pub(crate) fn open(cluster: &ClusterNode, install: Installer) -> Result<Self, OpenError> {
         let file = cluster.directory().join(MEMBER_CATALOG);
-        let damaged = || io::Error::other("the file is damaged; copy it from another member");
         let was_member = !matches!(cluster.directory().join(TOPOLOGY).try_exists(), Ok(false));
-        let users = match std::fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            // Without its topology, the node may join a cluster to which these users do not belong.
-            Ok(_) if !was_member => std::fs::remove_file(&file).map(|()| Vec::new()),
-            read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),
-        };
-        let users =
-            users.map_err(|source| OpenError::Data { path: file.display().to_string(), source })?;
+        // Without a topology, the node may join a cluster to which these users do not belong.
+        if !was_member && file.exists() {
+            std::fs::remove_file(&file).map_err(|source| data_error(&file, source))?;
+        }
+        let users = read_entries(&file)?;
         let mut state = State::default();
         let users = state.catalog.merge(users);
         install(&state.catalog, &users);
@@ -143,6 +140,16 @@ impl SharedCatalog {
         }
         Ok(())
     }
+}
+
+/// Reads the file of a member's catalog. A missing one has no entries.
+pub(crate) fn read_entries(file: &Path) -> Result<Vec<Entry>, OpenError> {
+    let damaged = || io::Error::other("the file is damaged; copy it from another member");
+    let entries = match std::fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),
+    };
+    entries.map_err(|source| data_error(file, source))
 }
 
 impl Node {

@@ -348,21 +348,16 @@ impl ClusterNode {
 
 /// Returns the last topology of a member that runs without its cluster. Its records have the tokens of that
 /// cluster, and may have been flushed there.
-pub(crate) fn salvaged_topology(config: &Config, directory: &Directory) -> Option<Topology> {
+pub(crate) fn salvaged_topology(directory: &Directory) -> Option<Topology> {
     let path = directory.path().join(TOPOLOGY);
-    if !config.is_salvaging || config.cluster.address.is_some() || !path.exists() {
-        return None;
-    }
     let topology = consensus::persisted_topology(&std::fs::read(path).unwrap_or_default());
     if topology.is_none() {
-        tracing::warn!(
-            "the topology is unreadable; keys may seem missing, and flushed ones may return"
-        );
+        tracing::warn!("the topology is unreadable; flushed keys may return");
     }
     topology
 }
 
-fn data_error(path: &Path, source: std::io::Error) -> OpenError {
+pub(super) fn data_error(path: &Path, source: std::io::Error) -> OpenError {
     OpenError::Data { path: path.display().to_string(), source }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender};
 use gridkv_cluster::TokenKey;
-use gridkv_storage::directory::{Directory, DirectorySettings, FUNCTIONS, TOPOLOGY};
+use gridkv_storage::directory::{Directory, DirectorySettings, FUNCTIONS};
 use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe, sustained_log_count};
 use gridkv_storage::{DiskOptions, Durability, LossPolicy};
 
@@ -70,11 +70,9 @@ impl DataDir {
                 "the option segment has no effect: a directory keeps its segment size"
             );
         }
-        let is_member = config.cluster.address.is_some() && was_member(&directory);
+        let is_member = config.cluster.address.is_some() && directory.is_member();
         if config.accepts_loss {
             directory.zero_unreadable_blocks()?;
-        } else if !config.is_salvaging {
-            directory.verify_membership()?;
         }
         if is_member || config.accepts_loss {
             directory.replace_missing_shards()?;
@@ -152,11 +150,8 @@ impl DataDir {
         let record = |directory: &Directory| {
             directory.record_progress()?;
             directory.kept_files().restore()?;
-            if self.is_standalone {
-                directory.verify_restored_users()
-            } else {
-                directory.record_membership()
-            }
+            directory.record_membership()?;
+            if self.is_standalone { directory.verify_restored_users() } else { Ok(()) }
         };
         let problem = record(&self.directory).err().map(|error| error.to_string());
         let mut reported = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
@@ -219,7 +214,10 @@ fn new_shard_count(config: &Config, wanted: u16) -> u16 {
 /// Fails if the records of a member would be served without its cluster. They may be incomplete, and
 /// new writes would later reach the other members without a quorum having ordered them.
 fn check_membership(config: &Config, directory: &Directory) -> Result<(), OpenError> {
-    if config.cluster.address.is_some() || !config.is_on_disk() || !was_member(directory) {
+    if config.cluster.address.is_some() {
+        return Ok(directory.verify_membership()?);
+    }
+    if !config.is_on_disk() || !directory.is_member() {
         return Ok(());
     }
     let path = config.data.display();
@@ -232,10 +230,6 @@ fn check_membership(config: &Config, directory: &Directory) -> Result<(), OpenEr
          permanently lost, start with `--salvage` and take a snapshot"
     );
     Err(OpenError::Option { option: "cluster", problem })
-}
-
-fn was_member(directory: &Directory) -> bool {
-    directory.path().join(TOPOLOGY).exists()
 }
 
 /// Returns the configured sync method, or benchmarks the disk to find the faster one.
@@ -266,7 +260,7 @@ fn reshard(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<
     use gridkv_storage::file::{RestoreWindow, is_file_backend, restore};
 
     // A cluster member's records use other tokens, and its tombstones are still needed.
-    if count <= directory.shard_count() || was_member(directory) || !is_file_backend(directory) {
+    if count <= directory.shard_count() || directory.is_member() || !is_file_backend(directory) {
         return Ok(());
     }
     let from = directory.shard_count();

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use gridkv_cluster::WallTime;
+use gridkv_cluster::catalog::Catalog;
 use gridkv_core::commands::scripts::cache::ScriptRegistry;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
@@ -15,6 +16,7 @@ use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::shard::{Layout, Shards, View};
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
+use gridkv_storage::directory::{Directory, MEMBER_CATALOG};
 
 use super::admin::AdminServer;
 use super::commands::{clients, handlers};
@@ -32,7 +34,7 @@ use crate::config::Config;
 use crate::error::OpenError;
 use crate::peers::auth::trust::reload_trust;
 use crate::peers::calls::ClientService;
-use crate::peers::catalog::SharedCatalog;
+use crate::peers::catalog::{SharedCatalog, read_entries};
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
 use crate::peers::settings::AppliedSettings;
@@ -72,6 +74,23 @@ fn add_cluster(
         resources.state.push(Arc::new(collector.map_err(failed)?));
     }
     resources.state.push(Arc::new(cluster));
+    Ok(())
+}
+
+/// Adds what a member that runs without its cluster has stored of it.
+fn add_salvaged(
+    resources: &mut Resources,
+    server: &ServerNode,
+    directory: &Directory,
+) -> Result<(), OpenError> {
+    let mut catalog = Catalog::default();
+    let entries = catalog.merge(read_entries(&directory.path().join(MEMBER_CATALOG))?);
+    super::catalog::install(server, &catalog, &entries);
+    if let Some(topology) = salvaged_topology(directory) {
+        resources.token_secret = Some(topology.token_secret);
+        // The recovery applies them.
+        resources.state.push(Arc::new(topology.flushes));
+    }
     Ok(())
 }
 
@@ -129,11 +148,8 @@ impl Plugin for ServerPlugin {
         resources.core_listeners = core_ports.sockets;
         if let Some(cluster) = cluster {
             add_cluster(&mut resources, config, server, cluster)?;
-        } else if let Some(topology) = data.and_then(|it| salvaged_topology(config, it.directory()))
-        {
-            resources.token_secret = Some(topology.token_secret);
-            // The recovery applies them.
-            resources.state.push(Arc::new(topology.flushes));
+        } else if let Some(data) = data.filter(|it| it.directory().is_member()) {
+            add_salvaged(&mut resources, &server, data.directory())?;
         }
         Ok(resources)
     }

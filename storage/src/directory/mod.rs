@@ -46,7 +46,7 @@ use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::SystemTime;
 
 use gridkv_cluster::TokenKey;
@@ -129,6 +129,8 @@ pub struct Directory {
     /// Held from reading `node_files` to changing them. Locked before `lock`.
     node_files_writer: Mutex<()>,
     kept_files: KeptFiles,
+    /// The token secret of the node's cluster, which later manifests get. The records need it even without a topology.
+    cluster_secret: OnceLock<[u8; TokenKey::BYTES]>,
 }
 
 /// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
@@ -243,8 +245,8 @@ pub enum DirectoryError {
     },
     /// The key or the topology of a member is not that of its last run.
     #[error(
-        "{path} is missing or damaged: put it back, or replace this member with a new node; if no other \
-         member has its data, start once with `--accept-loss`"
+        "{path} is missing or damaged: put it back, or replace this member with a new node; if the \
+         cluster is permanently lost, start with `--salvage` and take a snapshot"
     )]
     MembershipLost {
         /// Path of the file.
@@ -407,6 +409,7 @@ impl Directory {
             node_files,
             node_files_writer: Mutex::default(),
             kept_files: KeptFiles::new(path),
+            cluster_secret: OnceLock::new(),
         })
     }
 

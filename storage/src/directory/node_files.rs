@@ -11,6 +11,7 @@
 use std::io::ErrorKind;
 use std::sync::PoisonError;
 
+use gridkv_cluster::topology::consensus::persisted_topology;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::manifest::{Hex, NodeFiles};
@@ -42,14 +43,24 @@ impl Directory {
     /// [`DirectoryError::MembershipLost`] for the first file that is missing or has changed.
     pub fn verify_membership(&self) -> Result<(), DirectoryError> {
         let recorded = self.node_files().member;
-        if recorded.is_none() || recorded == self.find_membership()? {
+        if recorded.is_none() || (self.has_topology() && recorded == self.find_key()?) {
             return Ok(());
         }
-        let name = if self.path.join(TOPOLOGY).exists() { IDENTITY_KEY } else { TOPOLOGY };
+        let name = if self.has_topology() { IDENTITY_KEY } else { TOPOLOGY };
         Err(DirectoryError::MembershipLost { path: self.path.join(name) })
     }
 
-    /// Durably records that the node has become a member, if it has. Blocks on disk I/O.
+    /// Returns true if the directory belongs to a cluster, even if its topology has been lost.
+    pub fn is_member(&self) -> bool {
+        self.node_files().member.is_some() || self.has_topology()
+    }
+
+    fn has_topology(&self) -> bool {
+        self.path.join(TOPOLOGY).exists()
+    }
+
+    /// Durably records that the node has become a member, if it has, and the token secret of its cluster. The
+    /// record is permanent. Blocks on disk I/O.
     ///
     /// # Errors
     ///
@@ -60,7 +71,11 @@ impl Directory {
         if files.member.is_some() {
             return Ok(());
         }
-        self.write_node_files(NodeFiles { member: self.find_membership()?, ..files })
+        // Its spare file may be overwritten during the read, which the checksum reveals.
+        let persisted = std::fs::read(self.path.join(TOPOLOGY)).unwrap_or_default();
+        let Some(topology) = persisted_topology(&persisted) else { return Ok(()) };
+        self.cluster_secret.get_or_init(|| topology.token_secret);
+        self.write_node_files(NodeFiles { member: self.find_key()?, ..files })
     }
 
     /// Returns the files that the node restores if they are removed while it runs.
@@ -108,11 +123,11 @@ impl Directory {
         self.write_node_files(NodeFiles { functions: vec![digest], ..files })
     }
 
-    fn node_files(&self) -> NodeFiles {
+    pub(super) fn node_files(&self) -> NodeFiles {
         self.node_files.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn write_node_files(&self, files: NodeFiles) -> Result<(), DirectoryError> {
+    pub(super) fn write_node_files(&self, files: NodeFiles) -> Result<(), DirectoryError> {
         self.update_manifest(|index| self.lineage(index).latest(), Some(files))
     }
 
@@ -128,15 +143,12 @@ impl Directory {
             Err(reason) if reason.kind() == ErrorKind::NotFound => false,
             Err(reason) => return Err(io("stat", &users)(reason)),
         };
-        Ok(NodeFiles { functions, has_users, member: self.find_membership()? })
+        Ok(NodeFiles { functions, has_users, member: self.node_files().member })
     }
 
-    /// Returns the digest of the node's key, if it has one and a topology.
-    fn find_membership(&self) -> Result<Option<Hex>, DirectoryError> {
-        let [topology, key] = [TOPOLOGY, IDENTITY_KEY].map(|name| self.path.join(name));
-        if !topology.try_exists().map_err(io("stat", &topology))? {
-            return Ok(None);
-        }
+    /// Returns the digest of the node's key, if it has one.
+    fn find_key(&self) -> Result<Option<Hex>, DirectoryError> {
+        let key = self.path.join(IDENTITY_KEY);
         match std::fs::read(&key) {
             Ok(bytes) => Ok(Some(Hex(xxh3_64(bytes.trim_ascii())))),
             Err(reason) if reason.kind() == ErrorKind::NotFound => Ok(None),
@@ -179,6 +191,7 @@ mod tests {
         }
         fs::write(&users, "restored").unwrap();
         open().record_node_files().unwrap();
+        open().reshard::<DirectoryError>(2, |_, _| Ok(())).unwrap().unwrap();
         fs::write(&users, "").unwrap();
         assert!(is_lost());
     }

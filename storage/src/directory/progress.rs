@@ -50,6 +50,9 @@ impl Directory {
             return not_found();
         }
         let mut manifest = self.manifest.with_progress(&progress);
+        if let Some(secret) = self.cluster_secret.get() {
+            manifest = manifest.with_token_secret(*secret);
+        }
         manifest.node_files = node_files;
         replace_with_spare(&path, manifest.to_text().as_bytes()).map_err(io("write", &path))?;
         *recorded_files = manifest.node_files;

@@ -40,8 +40,10 @@ impl Directory {
         let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
         let settings = DirectorySettings { shard_count, segment_bytes, token_secret };
         let staging = self.path.join(IN_PROGRESS);
-        let copy_result =
-            Self::create(&staging, &settings).map_err(E::from).and_then(|to| fill(self, &to));
+        let copy_result = Self::create(&staging, &settings).map_err(E::from).and_then(|to| {
+            fill(self, &to)?;
+            Ok(to.write_node_files(self.node_files())?)
+        });
         if copy_result.is_ok() {
             rename(&staging, &self.path.join(COMPLETE))?;
             sync_directory(&self.path)?;

@@ -1,6 +1,7 @@
 //! Clusters that grow, shrink and replace members while they hold data and clients write.
 
 use gridkv_core::resp::Value;
+use gridkv_tests::checks::check_replies;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Member, Spec, alive_count, topology_len};
@@ -323,9 +324,23 @@ fn survivor_of_a_lost_majority_is_salvaged() {
     let writes = (0..50).map(|key| format!("SET old:{key} value:{key}"));
     assert_eq!(cluster.members[1].connect_at("all").pipeline(writes), vec![ok(); 50]);
     assert_eq!(cluster.members[1].connect().cmd_text("RPUSH jobs a b"), "2");
+    let mut admin = cluster.members[1].connect();
+    admin.cmd_ok("ACL SETUSER app on >secret +@all ~*");
+    let library = "#!lua name=own\nredis.register_function('seven', function() return 7 end)";
+    assert_eq!(admin.call(&["FUNCTION", "LOAD", library]), bulk("own"));
     // This waits until every replica has applied the batch.
     cluster.admin(1, &["snapshot", "settled", "--cluster"]).assert_success();
-    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.members[0].kill();
+    assert!(cluster.members[2].terminate().success());
+    cluster.members[1].kill();
+
+    // This one has lost its topology too.
+    let data = &cluster.members[2].data;
+    std::fs::remove_file(data.join("topology")).unwrap();
+    for _ in 0..2 {
+        let survivor = ServerProcess::on_disk(data, "--salvage true");
+        check_replies(&mut survivor.connect(), "AUTH app secret; GET old:7 => value:7");
+    }
 
     let data = &cluster.members[1].data;
     let (path, restored) = (data.display().to_string(), data.with_file_name("restored"));
@@ -340,5 +355,5 @@ fn survivor_of_a_lost_majority_is_salvaged() {
     let mut client = node.connect();
     assert_eq!(client.cmd_text("DBSIZE"), "51");
     assert_eq!(client.cmd("GET old:7"), bulk("value:7"));
-    assert_eq!(client.cmd_text("RPUSH jobs c"), "3");
+    check_replies(&mut client, "AUTH app secret; FCALL seven 0 => 7; RPUSH jobs c => 3");
 }
