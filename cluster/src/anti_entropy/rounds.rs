@@ -7,7 +7,8 @@
 //!
 //! The delay before an early round is a multiple of the time that the previous round's comparisons
 //! took. This bounds the fraction of time spent comparing, regardless of store size and network
-//! latency.
+//! latency. Once tombstones outnumber keys, the multiple falls, because a longer delay would produce still more of them
+//! to compare. The cost per tombstone remains constant.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 /// Minimum delay per member, because each member's report is a topology change.
 const DELAY_PER_MEMBER: Duration = Duration::from_millis(100);
 /// The delay is at least this multiple of the previous round's comparison time, unless space is
-/// low.
+/// low or most records are tombstones.
 const WORK_FACTOR_MIN: u64 = 4;
 /// Maximum delay per record. In a small store, comparison time is mostly network latency, which
 /// costs no CPU.
@@ -70,12 +71,17 @@ impl GarbageStats {
     /// Returns the delay between the start of a round and its comparisons, or `None` without
     /// tombstones.
     fn round_delay(self, last_work: Duration, member_count: usize) -> Option<Duration> {
-        let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
-        let factor = if self.is_urgent { 1 } else { keys_per_tombstone.max(WORK_FACTOR_MIN) };
+        let percent = if self.tombstone_count > self.key_count {
+            100 * WORK_FACTOR_MIN * self.key_count / self.tombstone_count
+        } else {
+            let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
+            100 * keys_per_tombstone.max(WORK_FACTOR_MIN)
+        };
+        let percent = if self.is_urgent { percent.min(100) } else { percent };
         let multiply =
             |time: Duration, count| time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         let by_size = multiply(DELAY_PER_RECORD, self.key_count + self.tombstone_count);
-        let by_work = multiply(last_work, factor).min(by_size);
+        let by_work = (multiply(last_work, percent) / 100).min(by_size);
         let by_members = multiply(DELAY_PER_MEMBER, member_count as u64);
         (self.tombstone_count > 0).then(|| by_work.max(by_members).max(DELAY_MIN))
     }
@@ -144,7 +150,9 @@ mod tests {
         };
         assert_eq!(delay(1_000, 0, true, 3), None);
         assert_eq!(delay(1_000, 1, false, 3), Some(1));
-        assert_eq!(delay(1_000, 100_000, false, 3), Some(8));
+        assert_eq!(delay(100_000, 100_000, false, 3), Some(8));
+        assert_eq!(delay(100_000, 400_000, false, 3), Some(2));
+        assert_eq!(delay(100_000, 2_000_000, true, 3), Some(1));
         assert_eq!(delay(1_000_000, 20_000, false, 3), Some(100));
         assert_eq!(delay(1_000_000, 20_000, true, 3), Some(2));
         assert_eq!(delay(1_000, 1_000, true, 300), Some(30));
