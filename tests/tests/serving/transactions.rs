@@ -274,6 +274,22 @@ fn flushed_database_counts_no_expired_key() {
 }
 
 #[test]
+fn script_counts_an_overwritten_expired_key_once() {
+    let script = "local function all(...) for i = 1, 300 do redis.call('SET', i, 1, ...) end end \
+                  if ARGV[1] then return all('PX', ARGV[1]) end \
+                  all() return redis.call('DBSIZE')";
+    for node in Node::of_each_shape() {
+        let mut client = node.connect();
+        client.cmd_ok("SELECT 1");
+        for _ in 0..5 {
+            client.call(&["EVAL", script, "0", "1"]);
+            wait_for("the expiry", || client.cmd("EXISTS 300") == Value::Integer(0));
+            assert_eq!(client.call(&["EVAL", script, "0"]), Value::Integer(300));
+        }
+    }
+}
+
+#[test]
 fn script_counts_the_same_keys_twice() {
     let script = "local first, start = redis.call('DBSIZE'), os.clock() \
                   while os.clock() < start + 0.5 do redis.call('DBSIZE') end \

@@ -27,8 +27,11 @@ use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
 use crate::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, ScanStep};
-use crate::shard::View;
 use crate::shard::view::task_reads::Usage;
+use crate::shard::{ExpiryHold, View};
+
+/// The number of keys that one query looks up.
+const PROBE_COUNT: usize = 256;
 
 /// Adds a request with [`Flag::ListsKeys`] or [`Flag::Flushes`] on `database` to a transaction.
 pub fn push(
@@ -88,12 +91,12 @@ pub(crate) fn run(
         reply.ok();
         return Ok(());
     }
-    if is_keyword(args[0], "DBSIZE") {
-        reply.count(count_keys(scope, database, args[0])?);
-        return Ok(());
-    }
+    let is_flushed = scope.flushed_databases & (1 << database.index()) != 0;
     let mut listing = Listing::new(scope, database, args[0])?;
-    if is_keyword(args[0], "RANDOMKEY") {
+    if is_keyword(args[0], "DBSIZE") {
+        // The store still counts the keys that had expired before a flush.
+        reply.count(if is_flushed { listing.written_count() } else { listing.count()? });
+    } else if is_keyword(args[0], "RANDOMKEY") {
         reply.bulk_or_null(listing.choose()?.as_deref().map(name_of));
     } else {
         let scan = ScanCommand::parse(args, listing.view.request_bytes_max())?;
@@ -102,23 +105,10 @@ pub(crate) fn run(
     Ok(())
 }
 
-fn count_keys(scope: &mut TxnScope<'_>, database: Database, command: &[u8]) -> Result<u64> {
-    let is_flushed = scope.flushed_databases & (1 << database.index()) != 0;
-    let earlier = scope.key_counts.iter().find(|it| it.0 == database).map(|it| it.1);
-    let mut listing = Listing::new(scope, database, command)?;
-    if is_flushed {
-        // The store still counts the keys that had expired before a flush.
-        return Ok(listing.written_count());
-    }
-    let stored_count = earlier.map_or_else(|| listing.stored_count(), Ok)?;
-    let count = stored_count.saturating_add_signed(listing.added_count()?);
-    scope.key_counts.extend(earlier.is_none().then_some((database, stored_count)));
-    Ok(count)
-}
-
 /// The keys of one database, as a transaction sees them.
 struct Listing<'a> {
     view: &'a mut View,
+    expiry_holds: &'a mut Vec<ExpiryHold>,
     database: Database,
     tokens: RangeInclusive<Token>,
 }
@@ -135,7 +125,7 @@ impl<'a> Listing<'a> {
             )));
         }
         let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
-        Ok(Self { view: scope.view, database, tokens })
+        Ok(Self { view: scope.view, expiry_holds: &mut scope.expiry_holds, database, tokens })
     }
 
     fn remove_all(&mut self) -> Result {
@@ -195,37 +185,62 @@ impl<'a> Listing<'a> {
         Ok(scan.into_reply())
     }
 
-    fn stored_count(&mut self) -> Result<u64> {
-        let (mut count, mut next) = (0, Some(*self.tokens.start()));
+    /// As in Valkey, the count includes the expired keys that are still stored. They stay until the transaction ends.
+    fn count(&mut self) -> Result<u64> {
         let (database, last) = (self.database, *self.tokens.end());
+        let mut written = self.view.written_keys(*self.tokens.start(), last.next());
+        written.retain(|(key, _)| database.contains(key));
+        // A read may remove an expired key, so it precedes the count.
+        self.view.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
+        let (mut count, mut has_expiries, mut next) = (0, false, Some(*self.tokens.start()));
         while let Some(from) = next {
-            let (counts, end) = self.view.query(from, Some(last), move |store| {
+            let (counts, end, hold) = self.view.query(from, Some(last), move |store| {
                 let end = store.shard.range().last().next().filter(|it| *it <= last);
-                Ok((store.count_databases()?.map(|it| it[database.index()].key_count), end))
+                let counts = store.count_databases()?.map(|it| it[database.index()]);
+                Ok((counts, end, store.shard.hold_expiry()))
             })?;
-            if let Some(stored_count) = counts {
-                count += stored_count;
+            if let Some(counts) = counts {
+                count += counts.key_count;
+                has_expiries |= counts.expiring_key_count > 0;
+                let is_needed = counts.expiring_key_count > 0 && !self.expiry_holds.contains(&hold);
+                self.expiry_holds.extend(is_needed.then_some(hold));
                 next = end;
             }
         }
-        Ok(count)
+        count += paced(&written).filter(|it| it.1).count() as u64;
+        let (live, absent): (Vec<_>, Vec<_>) =
+            paced(written).map(|it| it.0).partition(|key| self.view.has_stored(key));
+        let expired_count = if has_expiries { self.count_stored(&absent)? } else { 0 };
+        Ok(count.saturating_sub(live.len() as u64 + expired_count))
+    }
+
+    /// Returns how many of `keys` the stores count. They must be in the order of their tokens.
+    fn count_stored(&mut self, mut keys: &[Vec<u8>]) -> Result<u64> {
+        let mut total = 0;
+        while let Some(first) = keys.first() {
+            let step = keys[..keys.len().min(PROBE_COUNT)].to_vec();
+            let (mut done_count, mut count) = (0, 0);
+            let (done_count, count) =
+                self.view.query(self.view.key(first).token, None, move |store| {
+                    for key in &step[done_count..] {
+                        let key = store.shard.key(key);
+                        if !store.shard.range().contains(key.token) {
+                            break;
+                        }
+                        count += u64::from(store.counts_key(key)?);
+                        done_count += 1;
+                    }
+                    Ok((done_count, count))
+                })?;
+            (keys, total) = (&keys[done_count..], total + count);
+        }
+        Ok(total)
     }
 
     /// Returns the number of keys to which the transaction has given a value.
     fn written_count(&mut self) -> u64 {
         let written = self.view.written_keys(*self.tokens.start(), self.tokens.end().next());
         paced(written).filter(|(key, exists)| *exists && self.database.contains(key)).count() as u64
-    }
-
-    /// Returns the number of keys that the transaction has added, less those removed.
-    fn added_count(&mut self) -> Result<i64> {
-        let mut written = self.view.written_keys(*self.tokens.start(), self.tokens.end().next());
-        written.retain(|(key, _)| self.database.contains(key));
-        self.view.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
-        let change = |(key, exists): (Vec<u8>, bool)| {
-            i64::from(exists) - i64::from(self.view.has_stored(&key))
-        };
-        Ok(paced(written).map(change).sum())
     }
 
     fn choose(&mut self) -> Result<Option<Vec<u8>>> {

@@ -1,10 +1,12 @@
 //! The keys of a shard by [database](Database).
 
+use std::sync::Arc;
+
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::Database;
-use gridkv_storage::{Entry, Reporting, Stats, Step};
+use gridkv_storage::{Accepted, Entry, Reporting, Stats, Step};
 
-use super::{Shard, Store};
+use super::{Key, Shard, Store};
 use crate::error::{Result, Wait};
 use crate::root::PageKey;
 
@@ -18,7 +20,25 @@ const PAGE_OVERHEAD_BYTES: u64 = (size_of::<PageKey>() + size_of::<u32>()) as u6
 /// still stored. The bytes include the pages of collections.
 pub type DatabaseCounts = [Stats; Database::COUNT];
 
+/// Keeps a shard from freeing its expired keys while it exists, so that their number stays the same.
+#[derive(Clone, Default)]
+pub(crate) struct ExpiryHold(Arc<()>);
+
+impl PartialEq for ExpiryHold {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 impl Shard {
+    pub(crate) fn hold_expiry(&self) -> ExpiryHold {
+        self.expiry_hold.clone()
+    }
+
+    pub(super) fn is_expiry_held(&self) -> bool {
+        Arc::strong_count(&self.expiry_hold.0) > 1
+    }
+
     /// Returns the counts in constant time, or `None` until [`Store::count_databases`] has done so.
     pub fn database_counts(&self) -> Option<DatabaseCounts> {
         let mut counts = self.replica.count_by_database(self.range)?;
@@ -53,6 +73,15 @@ impl Store {
         match self.shard.replica.count_databases(self.shard.range, self.shard.now) {
             Step::Done(()) => Ok(self.shard.database_counts()),
             Step::Loading(ticket) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
+        }
+    }
+
+    /// Returns true if those counts include a key, which may have expired.
+    pub(crate) fn counts_key(&mut self, key: Key<'_>) -> Result<bool> {
+        match self.shard.replica.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Value(_) | Accepted::OnDisk(_) => Ok(true),
+            Accepted::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
+            Accepted::Nothing | Accepted::Deleted(_) | Accepted::Expired(..) => Ok(false),
         }
     }
 

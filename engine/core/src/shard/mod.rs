@@ -42,8 +42,8 @@ use gridkv_storage::replica::ReplicaStore;
 use gridkv_storage::{Durability, LogPosition, Lookup, Stats, Storage};
 
 pub(crate) use self::admission::Role;
-pub(crate) use self::databases::CURSOR_OMITTED_BITS;
 pub use self::databases::DatabaseCounts;
+pub(crate) use self::databases::{CURSOR_OMITTED_BITS, ExpiryHold};
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 pub(crate) use self::flush::flush_write;
@@ -102,6 +102,7 @@ pub struct Shard {
     head_bytes: Vec<u8>,
     markers: markers::Markers,
     flush: flush::FlushState,
+    expiry_hold: ExpiryHold,
     /// The cut of the cluster's latest `FLUSHALL`.
     pub(crate) flushed_at: Timestamp,
     /// The protocol version of the cluster, which determines the formats that all members can read.
@@ -204,6 +205,7 @@ impl Shard {
             large_keys: Rc::default(),
             absences: Rc::default(),
             flush: flush::FlushState::default(),
+            expiry_hold: ExpiryHold::default(),
             flushed_at: Timestamp::ZERO,
             protocol_version: gridkv_cluster::wire::VERSION,
             pauses: durability::Pauses::default(),
@@ -276,6 +278,9 @@ impl Shard {
     pub(crate) fn collect_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
         self.sweep_indexes();
         self.absences.on_tick();
+        if self.is_expiry_held() {
+            return 0;
+        }
         self.replica.store_mut().collect_expired(budget, cutoff)
     }
 
