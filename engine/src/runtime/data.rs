@@ -40,36 +40,7 @@ impl DataDir {
         #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
         let mut directory = Directory::open_or_create_with(&config.data, settings)?;
         check_membership(config, &directory)?;
-        if let Some(configured) = config.shards.fixed()
-            && configured != directory.shard_count()
-        {
-            let found = directory.shard_count();
-            return Err(OpenError::Option {
-                option: "shards",
-                problem: format!(
-                    "{} was created with {found} shards and cannot have {configured}; omit the \
-                     option, or restore a snapshot into a new directory",
-                    config.data.display()
-                ),
-            });
-        }
-        let stored = directory.token_key().database_zero();
-        if stored != config.database_zero {
-            let (path, stored) = (config.data.display(), stored.name());
-            let problem = format!(
-                "{path} was created with `--database-0 {stored}`; use that value, or move the keys \
-                 to a new directory with `gridkv export` and `gridkv import`"
-            );
-            return Err(OpenError::Option { option: "database_0", problem });
-        }
-        let found = directory.segment_bytes();
-        if config.storage == "file" && ![found, Config::default().segment].contains(&config.segment)
-        {
-            tracing::warn!(
-                bytes = found,
-                "the option segment has no effect: a directory keeps its segment size"
-            );
-        }
+        check_settings(config, &directory)?;
         let is_member = config.cluster.address.is_some() && directory.is_member();
         if config.accepts_loss {
             directory.zero_unreadable_blocks()?;
@@ -209,6 +180,40 @@ fn new_shard_count(config: &Config, wanted: u16) -> u16 {
         );
     }
     count
+}
+
+/// Fails if an option contradicts the settings with which the directory was created.
+fn check_settings(config: &Config, directory: &Directory) -> Result<(), OpenError> {
+    if let Some(configured) = config.shards.fixed()
+        && configured != directory.shard_count()
+    {
+        let found = directory.shard_count();
+        return Err(OpenError::Option {
+            option: "shards",
+            problem: format!(
+                "{} was created with {found} shards and cannot have {configured}; omit the \
+                     option, or restore a snapshot into a new directory",
+                config.data.display()
+            ),
+        });
+    }
+    let stored = directory.token_key().database_zero();
+    if stored != config.database_zero {
+        let (path, stored) = (config.data.display(), stored.name());
+        let problem = format!(
+            "{path} was created with `--database-0 {stored}`; use that value, or move the keys \
+                 to a new directory with `gridkv export` and `gridkv import`"
+        );
+        return Err(OpenError::Option { option: "database_0", problem });
+    }
+    let found = directory.segment_bytes();
+    if config.storage == "file" && ![found, Config::default().segment].contains(&config.segment) {
+        tracing::warn!(
+            bytes = found,
+            "the option segment has no effect: a directory keeps its segment size"
+        );
+    }
+    Ok(())
 }
 
 /// Fails if the records of a member would be served without its cluster. They may be incomplete, and

@@ -160,7 +160,7 @@ fn full_disk_recovers_from_an_outage_of_reads() {
 
 /// The copies of a file with a corrupt record do not free it.
 #[test]
-fn full_disk_compacts_the_files_beside_a_corrupt_one() {
+fn full_disk_recovers_beside_a_corrupt_record() {
     for tenth in 1..9 {
         let (mut fx, disk) = Fixture::new(2);
         let mut model = BTreeMap::new();
