@@ -144,7 +144,9 @@ impl SharedCatalog {
 
 /// Reads the file of a member's catalog. A missing one has no entries.
 pub(crate) fn read_entries(file: &Path) -> Result<Vec<Entry>, OpenError> {
-    let damaged = || io::Error::other("the file is damaged; copy it from another member");
+    let problem = "the file is damaged; copy it from another member, or, if none is left, remove it and define \
+                   the users and functions again";
+    let damaged = || io::Error::other(problem);
     let entries = match std::fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),

@@ -121,7 +121,13 @@ impl DataDir {
         let record = |directory: &Directory| {
             directory.record_progress()?;
             directory.kept_files().restore()?;
-            directory.record_membership()?;
+            #[cfg(feature = "node")]
+            directory.record_membership(|persisted| {
+                Some(
+                    gridkv_cluster::topology::consensus::persisted_topology(persisted)?
+                        .token_secret,
+                )
+            })?;
             if self.is_standalone { directory.verify_restored_users() } else { Ok(()) }
         };
         let problem = record(&self.directory).err().map(|error| error.to_string());

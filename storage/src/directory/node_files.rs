@@ -11,7 +11,7 @@
 use std::io::ErrorKind;
 use std::sync::PoisonError;
 
-use gridkv_cluster::topology::consensus::persisted_topology;
+use gridkv_cluster::TokenKey;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::manifest::{Hex, NodeFiles};
@@ -60,12 +60,15 @@ impl Directory {
     }
 
     /// Durably records that the node has become a member, if it has, and the token secret of its cluster. The
-    /// record is permanent. Blocks on disk I/O.
+    /// record is permanent. `secret_in` decodes the file of the topology. Blocks on disk I/O.
     ///
     /// # Errors
     ///
     /// [`DirectoryError`] if the key cannot be read, or the manifest cannot be replaced.
-    pub fn record_membership(&self) -> Result<(), DirectoryError> {
+    pub fn record_membership(
+        &self,
+        secret_in: impl FnOnce(&[u8]) -> Option<[u8; TokenKey::BYTES]>,
+    ) -> Result<(), DirectoryError> {
         let _writer = self.node_files_writer.lock();
         let files = self.node_files();
         if files.member.is_some() {
@@ -73,8 +76,8 @@ impl Directory {
         }
         // Its spare file may be overwritten during the read, which the checksum reveals.
         let persisted = std::fs::read(self.path.join(TOPOLOGY)).unwrap_or_default();
-        let Some(topology) = persisted_topology(&persisted) else { return Ok(()) };
-        self.cluster_secret.get_or_init(|| topology.token_secret);
+        let Some(secret) = secret_in(&persisted) else { return Ok(()) };
+        self.cluster_secret.get_or_init(|| secret);
         self.write_node_files(NodeFiles { member: self.find_key()?, ..files })
     }
 

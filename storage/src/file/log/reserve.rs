@@ -95,6 +95,12 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Returns the share of compaction.
+    fn compaction_bytes(&self) -> u64 {
+        let largest = self.totals.largest_bytes.max(self.totals.oversized_bytes);
+        largest + largest / 32 + 2 * BLOCK
+    }
+
     /// Returns the share of deletions.
     pub(in crate::file) fn deletion_bytes(&self) -> u64 {
         let FileTotals { largest_bytes: file, segment_bytes, .. } = self.totals;
@@ -104,9 +110,7 @@ impl<D: Disk> Wal<D> {
     /// Returns the writable bytes that an append of this priority must leave.
     pub(super) fn reserved_bytes(&self, priority: Priority) -> u64 {
         let FileTotals { largest_bytes: file, segment_bytes, segment_count, .. } = self.totals;
-        let largest = file.max(self.totals.oversized_bytes);
-        let compaction = largest + largest / 32 + 2 * BLOCK;
-        let deletions = self.deletion_bytes();
+        let (compaction, deletions) = (self.compaction_bytes(), self.deletion_bytes());
         let (all_heads, consensus, repairs) = self
             .missing_head_count
             .map_or((0, 0, 0), |count| (count * HEAD_BYTES, file - file / 8, file / 8 * 5));
@@ -152,9 +156,9 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the writable bytes beyond the shares of compaction, deletions and heads.
     pub(in crate::file) fn spare_bytes(&self) -> u64 {
-        // That reserve excludes what has been lent against the running job.
-        self.writable_bytes()
-            .saturating_sub(self.reserved_bytes(Priority::Consensus) + self.expected_bytes)
+        let others =
+            self.reserved_bytes(Priority::Consensus) - self.reserved_bytes(Priority::Deletion);
+        self.writable_bytes().saturating_sub(self.compaction_bytes() + others)
     }
 
     /// Returns the space into which compaction can copy the records of `file`, in bytes.

@@ -201,10 +201,6 @@ impl Conditional<'_> {
         // A small record costs several times its bytes.
         let is_large = self.writes.bytes().len() > view.slice.piece_work() / 4;
         if is_large {
-            // Another replica may have a later plain write, which a query of the store would miss.
-            let plain =
-                self.reads.iter().filter(|it| it.value.is_some() && !it.version.is_from_leader());
-            view.load_for_batch(plain.map(|it| (it.key, Usage::Version)))?;
             let mut work = LargeConditional(self, view.batch.version().timestamp);
             match attempt.run(shards, self.token, &mut work, reply)? {
                 PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),
@@ -231,18 +227,21 @@ impl Work for LargeConditional<'_> {
         let is_reserved = command.is_reserved;
         let run = move |view: &mut View| -> Result<PartOutcome> {
             let [reads, writes] = [0, 1].map(|it| Records::new(lists.get(it).unwrap_or_default()));
-            let mut unexpired = Vec::new();
+            let mut have_expired = Vec::new();
             for read in paced(reads.iter()) {
                 let ignores_expiry = is_reserved && read.value.is_some();
-                if !ignores_expiry
-                    || view.expired_version(view.key(read.key))? != Some(read.version)
-                {
-                    unexpired.push(read);
-                }
+                have_expired.push(
+                    ignores_expiry
+                        && view.expired_version(view.key(read.key))? == Some(read.version),
+                );
             }
-            view.read_ahead_keys(unexpired.iter().map(|it| (it.key, Usage::Version)))?;
-            for read in paced(unexpired) {
-                if view.version_of(view.key(read.key))?.unwrap_or_default() != read.version {
+            // The expired keys are read too, so that the task starts over if they are written.
+            view.read_ahead_keys(reads.iter().map(|it| (it.key, Usage::Version)))?;
+            for (read, has_expired) in paced(reads.iter().zip(have_expired)) {
+                let current = view.version_of(view.key(read.key))?;
+                if current.unwrap_or_default() != read.version
+                    && !(has_expired && current.is_none())
+                {
                     return Ok(PartOutcome::Failed);
                 }
             }
