@@ -93,6 +93,18 @@ fn space_of_deleted_values_is_reclaimed() {
 
 #[test]
 #[ignore = "slow"]
+fn reclaiming_leaves_no_replaced_table() {
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap();
+    trees.state.insert(record::STATE_KEY, StoreState::default().encode()).unwrap();
+    (0..100_u64).for_each(|number| trees.records.insert(number.to_be_bytes(), "value").unwrap());
+    trees.reclaim(|| 1 << 30).unwrap();
+    let files = fs::read_dir(trees.records.path().join("tables")).unwrap();
+    assert_eq!(files.count(), trees.records.table_count());
+}
+
+#[test]
+#[ignore = "slow"]
 fn clear_frees_the_files_of_the_trees() {
     let directory = tempfile::tempdir().unwrap();
     let trees = Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap();

@@ -137,8 +137,8 @@ impl Trees {
                 break;
             }
         }
-        // Removes the journals whose records are now in the trees.
-        self.state.rotate_memtable().map(drop)
+        // This removes the journals, and the tables that the last compactions have replaced.
+        self.flush()
     }
 
     pub(super) const fn all(&self) -> [&Keyspace; 7] {
