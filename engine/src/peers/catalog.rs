@@ -171,16 +171,30 @@ pub(crate) async fn persist(handle: &Handle) -> io::Result<()> {
     result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))
 }
 
-/// Merges a peer's message, and returns the next one for it.
-pub(super) async fn on_delta(handle: &Handle, mut received: Delta) -> io::Result<Box<Delta>> {
+/// Returns true if both nodes have the same entries after the reply to a request with these fields.
+const fn ends_exchange((digest, is_complete): (u64, bool), reply: &Delta) -> bool {
+    reply.digest == digest || (is_complete && reply.is_complete)
+}
+
+/// Merges a peer's request, and returns the reply. Only the last reply waits for the disk, so that a node
+/// whose disk fails still learns of deleted users.
+pub(super) async fn on_delta(handle: &Handle, mut request: Delta) -> io::Result<Box<Delta>> {
+    let reply = merge(handle, &mut request).await;
+    if ends_exchange((request.digest, request.is_complete), &reply) {
+        persist(handle).await?;
+    }
+    Ok(reply)
+}
+
+/// Puts the entries of a peer's message into effect, and returns the next message for it.
+async fn merge(handle: &Handle, received: &mut Delta) -> Box<Delta> {
     let shared = handle.node().catalog();
     let has_settings = received.entries.iter().any(|it| it.kind == Kind::Setting);
     shared.update(|_| std::mem::take(&mut received.entries));
     if has_settings {
         super::settings::wait_until_applied(handle, Some(super::settings::APPLY_TIMEOUT)).await;
     }
-    let delta = shared.lock().catalog.delta(Some(&received));
-    persist(handle).await.map(|()| Box::new(delta))
+    Box::new(shared.lock().catalog.delta(Some(received)))
 }
 
 /// Returns true once both nodes have the entries that either had at the start.
@@ -189,22 +203,23 @@ async fn exchange(handle: &Handle, node: NodeId) -> bool {
     let started_at = gridkv_cluster::Instant::ZERO + handle.node().started_at.elapsed();
     let mut request = Box::new(shared.lock().catalog.delta(None));
     for _ in 0..STEP_COUNT_MAX {
-        let Delta { digest, is_complete, .. } = *request;
-        let Ok(CallReply::Catalog(reply)) = call(handle, node, Call::Catalog(request)).await else {
+        let sent = (request.digest, request.is_complete);
+        let Ok(CallReply::Catalog(mut reply)) = call(handle, node, Call::Catalog(request)).await
+        else {
             break;
         };
-        let is_done = reply.digest == digest || (is_complete && reply.is_complete);
-        let is_fetched = reply.is_complete;
-        let next = on_delta(handle, *reply).await;
+        let next = merge(handle, &mut reply).await;
         // The entries are in effect even if they cannot be stored.
-        if is_fetched {
+        if reply.is_complete {
             let mut state = shared.lock();
             let fetched_at = &mut state.peers.entry(node).or_default().fetched_at;
             *fetched_at = Some(started_at).max(*fetched_at);
         }
-        let Ok(next) = next else { break };
-        if is_done {
-            shared.lock().peers.entry(node).or_default().confirmed = Some(digest);
+        if ends_exchange(sent, &reply) {
+            if persist(handle).await.is_err() {
+                break;
+            }
+            shared.lock().peers.entry(node).or_default().confirmed = Some(sent.0);
             return true;
         }
         request = next;

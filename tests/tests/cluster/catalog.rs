@@ -162,6 +162,25 @@ fn deleted_user_stays_deleted() {
 
 #[test]
 #[ignore = "slow"]
+fn member_with_a_failing_disk_revokes_users() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let (mut admin, names) = (cluster.members[0].connect(), ["a", "b", "c"]);
+    names.iter().for_each(|name| admin.cmd_ok(&format!("ACL SETUSER {name} on >secret")));
+    wait_for_reply(&mut cluster, "ACL USERS", "a b c default");
+    // The next version of the file cannot be written.
+    let spare = cluster.members[1].data.join("users.tmp");
+    wait_for("the spare file is replaced", || {
+        let _ = std::fs::remove_file(&spare);
+        std::fs::create_dir(&spare).is_ok()
+    });
+    for name in names {
+        assert_eq!(admin.cmd_text(&format!("ACL DELUSER {name}")), "1");
+        wait_for("the revocation", || !accepts(&mut cluster.members[1], &format!("{name} secret")));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn concurrent_changes_of_users_converge() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut clients = cluster.connect_all();
