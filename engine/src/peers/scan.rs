@@ -96,9 +96,13 @@ async fn filter_existing(
     handle: &Handle,
     candidates: Vec<Candidate>,
 ) -> Result<Vec<Vec<u8>>, Error> {
-    let mut keys = Vec::new();
-    for Candidate { key, needs_read } in candidates {
-        if !needs_read || handle.exists(&key).await? {
+    // Each read may wait for the writes of its slot, so they are sent together.
+    let (batch, mut keys) = (handle.batch(), Vec::new());
+    let reads: Vec<_> =
+        candidates.iter().map(|it| it.needs_read.then(|| batch.exists(&it.key))).collect();
+    let mut results = batch.run().await;
+    for (Candidate { key, .. }, read) in candidates.into_iter().zip(reads) {
+        if read.map_or(Ok(true), |it| results.take(it))? {
             keys.push(key);
         }
     }
