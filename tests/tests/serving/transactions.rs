@@ -298,7 +298,14 @@ fn script_counts_the_same_keys_twice() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     client.pipeline((0..300).map(|it| format!("SET k{it} v PX {}", 1 + it)));
-    assert_eq!(client.call(&["EVAL", script, "1", "new"]), Value::Integer(1));
+    client.send(&["EVAL", script, "1", "new"]);
+    // A read frees an expired key too.
+    let mut reader = node.connect();
+    wait_for("the expiries", || {
+        let values = reader.pipeline((0..300).map(|it| format!("GET k{it}")));
+        values.iter().all(|it| *it == Value::Null)
+    });
+    assert_eq!(client.reply(), Value::Integer(1));
 }
 
 /// Each transaction increments both keys, and a flush removes both together, so they are always

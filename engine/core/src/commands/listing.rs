@@ -27,8 +27,8 @@ use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
 use crate::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, ScanStep};
+use crate::shard::View;
 use crate::shard::view::task_reads::Usage;
-use crate::shard::{ExpiryHold, View};
 
 /// The number of keys that one query looks up.
 const PROBE_COUNT: usize = 256;
@@ -108,7 +108,7 @@ pub(crate) fn run(
 /// The keys of one database, as a transaction sees them.
 struct Listing<'a> {
     view: &'a mut View,
-    expiry_holds: &'a mut Vec<ExpiryHold>,
+    key_counts: &'a mut Vec<(Database, u64)>,
     database: Database,
     tokens: RangeInclusive<Token>,
 }
@@ -125,7 +125,7 @@ impl<'a> Listing<'a> {
             )));
         }
         let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
-        Ok(Self { view: scope.view, expiry_holds: &mut scope.expiry_holds, database, tokens })
+        Ok(Self { view: scope.view, key_counts: &mut scope.key_counts, database, tokens })
     }
 
     fn remove_all(&mut self) -> Result {
@@ -185,14 +185,25 @@ impl<'a> Listing<'a> {
         Ok(scan.into_reply())
     }
 
-    /// As in Valkey, the count includes the expired keys that are still stored. They stay until the transaction ends.
     fn count(&mut self) -> Result<u64> {
-        let (database, last) = (self.database, *self.tokens.end());
-        let mut written = self.view.written_keys(*self.tokens.start(), last.next());
+        let database = self.database;
+        let mut written = self.view.written_keys(*self.tokens.start(), self.tokens.end().next());
         written.retain(|(key, _)| database.contains(key));
         // A read may remove an expired key, so it precedes the count.
         self.view.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
-        let (mut count, mut has_expiries, mut next) = (0, false, Some(*self.tokens.start()));
+        let added_count = paced(&written).filter(|it| it.1).count() as u64;
+        let (live, absent): (Vec<_>, Vec<_>) =
+            paced(written).map(|it| it.0).partition(|key| self.view.has_stored(key));
+        let earlier = self.key_counts.iter().find(|it| it.0 == database).map(|it| it.1);
+        let stored_count = earlier.map_or_else(|| self.count_except(&absent), Ok)?;
+        self.key_counts.extend(earlier.is_none().then_some((database, stored_count)));
+        Ok((stored_count + added_count).saturating_sub(live.len() as u64))
+    }
+
+    /// Returns the number of stored keys. As in Valkey, it includes expired ones, except for the `absent` keys.
+    fn count_except(&mut self, absent: &[Vec<u8>]) -> Result<u64> {
+        let (database, last) = (self.database, *self.tokens.end());
+        let (mut count, mut holds, mut next) = (0, Vec::new(), Some(*self.tokens.start()));
         while let Some(from) = next {
             let (counts, end, hold) = self.view.query(from, Some(last), move |store| {
                 let end = store.shard.range().last().next().filter(|it| *it <= last);
@@ -201,17 +212,11 @@ impl<'a> Listing<'a> {
             })?;
             if let Some(counts) = counts {
                 count += counts.key_count;
-                has_expiries |= counts.expiring_key_count > 0;
-                let is_needed = counts.expiring_key_count > 0 && !self.expiry_holds.contains(&hold);
-                self.expiry_holds.extend(is_needed.then_some(hold));
+                holds.extend((counts.expiring_key_count > 0 && !absent.is_empty()).then_some(hold));
                 next = end;
             }
         }
-        count += paced(&written).filter(|it| it.1).count() as u64;
-        let (live, absent): (Vec<_>, Vec<_>) =
-            paced(written).map(|it| it.0).partition(|key| self.view.has_stored(key));
-        let expired_count = if has_expiries { self.count_stored(&absent)? } else { 0 };
-        Ok(count.saturating_sub(live.len() as u64 + expired_count))
+        Ok(if holds.is_empty() { count } else { count.saturating_sub(self.count_stored(absent)?) })
     }
 
     /// Returns how many of `keys` the stores count. They must be in the order of their tokens.

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
@@ -19,7 +20,6 @@ use crate::pubsub::{Entry, TopicKind};
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::{Failure, Result as CommandResult};
 use crate::resp::{Protocol, Reply};
-use crate::shard::ExpiryHold;
 use crate::shard::{Key, Role, View};
 
 /// Size of the logged denials of one script, beyond which further ones are not logged.
@@ -103,8 +103,8 @@ pub struct TxnScope<'s> {
     pub(crate) has_remote_monitor: bool,
     /// One bit for each database that the transaction has flushed.
     pub(crate) flushed_databases: u16,
-    /// One for each shard whose keys it has counted.
-    pub(crate) expiry_holds: Vec<ExpiryHold>,
+    /// The number of stored keys of each database that it has counted. Expired keys leave a store at any time.
+    pub(crate) key_counts: Vec<(Database, u64)>,
 }
 
 impl<'s> TxnScope<'s> {
@@ -124,7 +124,7 @@ impl<'s> TxnScope<'s> {
             statistics: Statistics::default(),
             has_remote_monitor: false,
             flushed_databases: 0,
-            expiry_holds: Vec::new(),
+            key_counts: Vec::new(),
         }
     }
 

@@ -20,15 +20,9 @@ const PAGE_OVERHEAD_BYTES: u64 = (size_of::<PageKey>() + size_of::<u32>()) as u6
 /// still stored. The bytes include the pages of collections.
 pub type DatabaseCounts = [Stats; Database::COUNT];
 
-/// Keeps a shard from freeing its expired keys while it exists, so that their number stays the same.
+/// Pauses a shard's scan for expired keys while it exists.
 #[derive(Clone, Default)]
 pub(crate) struct ExpiryHold(Arc<()>);
-
-impl PartialEq for ExpiryHold {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
 
 impl Shard {
     pub(crate) fn hold_expiry(&self) -> ExpiryHold {

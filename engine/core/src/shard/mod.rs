@@ -42,8 +42,9 @@ use gridkv_storage::replica::ReplicaStore;
 use gridkv_storage::{Durability, LogPosition, Lookup, Stats, Storage};
 
 pub(crate) use self::admission::Role;
+pub(crate) use self::databases::CURSOR_OMITTED_BITS;
 pub use self::databases::DatabaseCounts;
-pub(crate) use self::databases::{CURSOR_OMITTED_BITS, ExpiryHold};
+use self::databases::ExpiryHold;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 pub(crate) use self::flush::flush_write;
