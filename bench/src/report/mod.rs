@@ -238,7 +238,9 @@ impl LoadReport {
     pub(super) fn failure_of(&self, run: &RunMetrics) -> Option<String> {
         // A sweep of the rate is meant to reach an overload.
         let unsent = || self.offered_rate.and_then(|_| run.too_many_unsent(self.errors_max));
-        run.too_many_errors(self.errors_max).or_else(unsent)
+        let is_empty = run.requests == 0 && self.pace == LoopKind::Closed;
+        let empty = || is_empty.then(|| "no request has completed".to_owned());
+        run.too_many_errors(self.errors_max).or_else(unsent).or_else(empty)
     }
 
     fn new(options: &MeasureOptions, targets: &[TargetName]) -> Self {

@@ -275,7 +275,8 @@ fn row_findings(setup: &Setup, row: &Row) -> Vec<Finding> {
         findings.extend(placement_findings(setup, run));
         match &run.jobs {
             None if setup.workload.set_on_miss => {}
-            None => findings.extend(miss_finding(setup, row, run)),
+            None => findings
+                .extend(miss_finding(setup, row, run).into_iter().chain(load_finding(setup, row))),
             Some(jobs) => findings.extend(job_findings(row, jobs.counts)),
         }
     }
@@ -404,14 +405,15 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
     findings
 }
 
+fn load_finding(setup: &Setup, row: &Row) -> Option<Finding> {
+    row.preparation.loading.as_ref()?;
+    let unloaded = setup.workload.mix.iter().find(|it| !it.has_loaded_keys)?;
+    let text = "--load has not written the keys that an operation names, and a miss is cheaper than a hit.";
+    Some(finding(NoteCode::MissingKeys, text, Some(unloaded.operation.clone())))
+}
+
 fn miss_finding(setup: &Setup, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let workload = &setup.workload;
-    if let Some(unloaded) = workload.mix.iter().find(|it| !it.has_loaded_keys)
-        && row.preparation.loading.is_some()
-    {
-        let text = "--load has not written the keys that an operation names, and a miss is cheaper than a hit.";
-        return Some(finding(NoteCode::MissingKeys, text, Some(unloaded.operation.clone())));
-    }
     // Custom commands on other data types miss until one of them has written the key.
     let causes_misses = |it: &OperationShare| {
         it.command.is_some() || Operation::from_name(&it.operation) == Some(Operation::Delete)
