@@ -8,7 +8,11 @@ set -eu
 umask 077
 cd "$1"
 case $2 in
-put) mkdir -p "./${3%/*}" && cat >"./$3~" && sync "./$3~" && mv "./$3~" "./$3" && sync "./${3%/*}" ;;
+put)
+    # A partial file would keep the last free bytes of a full volume.
+    trap 'rm -f "./$3~"' EXIT
+    mkdir -p "./${3%/*}" && cat >"./$3~" && sync "./$3~" && mv "./$3~" "./$3" && sync "./${3%/*}"
+    ;;
 get) cat "./$3" ;;
 list)
     # A folder that cannot be examined must not look empty.

@@ -145,8 +145,7 @@ impl ClusterNode {
     /// Returns the cluster's token secret, if the node has been a member before.
     pub(crate) fn persisted_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
         // An invalid file is reported later, when the consensus state is loaded from it.
-        let persisted = std::fs::read(self.directory.join(TOPOLOGY)).ok()?;
-        Some(consensus::persisted_topology(&persisted)?.token_secret)
+        token_secret_in(&std::fs::read(self.directory.join(TOPOLOGY)).ok()?)
     }
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
@@ -344,6 +343,11 @@ impl ClusterNode {
         };
         Ok(Control::new(setup, ring))
     }
+}
+
+/// Returns the token secret in the file of the topology.
+pub(crate) fn token_secret_in(persisted: &[u8]) -> Option<[u8; TokenKey::BYTES]> {
+    Some(consensus::persisted_topology(persisted)?.token_secret)
 }
 
 /// Returns the last topology of a member that runs without its cluster. Its records have the tokens of that

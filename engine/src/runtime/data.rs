@@ -1,6 +1,6 @@
 //! The data directory of a node with an on-disk backend.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -16,6 +16,9 @@ use crate::error::OpenError;
 /// Interval at which the manifest follows the progress of the shards.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Finds the token secret in the file of the topology.
+type SecretDecoder = fn(&[u8]) -> Option<[u8; TokenKey::BYTES]>;
+
 /// A data directory locked by this node, and the properties of its disk.
 pub(crate) struct DataDir {
     directory: Directory,
@@ -23,6 +26,8 @@ pub(crate) struct DataDir {
     space: SharedSpace,
     is_member: bool,
     is_standalone: bool,
+    /// Set if the node may join a cluster. See [`Directory::record_membership`].
+    pub(crate) secret_decoder: OnceLock<SecretDecoder>,
     /// See [`DataDir::problem`].
     problem: Mutex<Option<String>>,
 }
@@ -71,9 +76,17 @@ impl DataDir {
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        let ((space, problem), is_standalone) =
+        let ((space, secret_decoder, problem), is_standalone) =
             (Default::default(), config.cluster.address.is_none());
-        Ok(Self { directory, sync_method: method, space, is_member, is_standalone, problem })
+        Ok(Self {
+            directory,
+            sync_method: method,
+            space,
+            is_member,
+            is_standalone,
+            secret_decoder,
+            problem,
+        })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -121,13 +134,7 @@ impl DataDir {
         let record = |directory: &Directory| {
             directory.record_progress()?;
             directory.kept_files().restore()?;
-            #[cfg(feature = "node")]
-            directory.record_membership(|persisted| {
-                Some(
-                    gridkv_cluster::topology::consensus::persisted_topology(persisted)?
-                        .token_secret,
-                )
-            })?;
+            self.secret_decoder.get().map(|it| directory.record_membership(it)).transpose()?;
             if self.is_standalone { directory.verify_restored_users() } else { Ok(()) }
         };
         let problem = record(&self.directory).err().map(|error| error.to_string());

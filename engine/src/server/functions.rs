@@ -66,6 +66,11 @@ impl Functions {
         self.version.fetch_add(1, Ordering::Release);
     }
 
+    /// Returns true if the catalog of a former cluster would override the file of this standalone node.
+    pub(crate) fn is_salvaged(&self) -> bool {
+        self.data.as_ref().and_then(Weak::upgrade).is_some_and(|it| it.directory().is_member())
+    }
+
     /// Replaces the file of a standalone node. Blocks until it is durable.
     pub(crate) fn store(&self, libraries: &Libraries) -> io::Result<()> {
         let Some(data) = &self.data else { return Ok(()) };

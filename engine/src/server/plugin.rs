@@ -38,7 +38,7 @@ use crate::peers::catalog::{SharedCatalog, read_entries};
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
 use crate::peers::settings::AppliedSettings;
-use crate::peers::start::{ClusterNode, check_standalone, salvaged_topology};
+use crate::peers::start::{ClusterNode, check_standalone, salvaged_topology, token_secret_in};
 use crate::peers::status::events::EventLog;
 use crate::peers::status::reports::Reports;
 use crate::runtime::data::DataDir;
@@ -110,6 +110,7 @@ impl Plugin for ServerPlugin {
         let cluster = match data {
             None => check_standalone(config).map(|()| None)?,
             Some(data) => {
+                data.secret_decoder.get_or_init(|| token_secret_in);
                 ClusterNode::open(config, &self.transports, data.directory(), advertised, now)?
             }
         };

@@ -340,6 +340,7 @@ fn survivor_of_a_lost_majority_is_salvaged() {
     for _ in 0..2 {
         let survivor = ServerProcess::on_disk(data, "--salvage true");
         check_replies(&mut survivor.connect(), "AUTH app secret; GET old:7 => value:7");
+        survivor.connect().assert_error("FUNCTION DELETE own", "ERR a salvaged member");
     }
 
     let data = &cluster.members[1].data;

@@ -224,15 +224,16 @@ impl UploadWorker {
     fn upload_pending(&mut self) -> Option<String> {
         let (mut tried, mut failure) = (Vec::new(), None);
         while !self.is_stopping() {
+            let prune_failure = match self.check_store() {
+                Ok(()) => self.prune(),
+                Err(reason) => self.record_failure("cannot check uploaded snapshots", &reason),
+            };
+            // Local retention may remove a snapshot during those calls.
             let mut unsent = match SnapshotFiles::pending_uploads(&self.snapshot_dir) {
                 Ok(unsent) => unsent,
                 Err(error) => {
                     return self.record_failure("cannot list snapshots", &error.to_string());
                 }
-            };
-            let prune_failure = match self.check_store() {
-                Ok(()) => self.prune(),
-                Err(reason) => self.record_failure("cannot check uploaded snapshots", &reason),
             };
             self.shared.metrics().pending_count = unsent.len() as u64;
             // On a slow link, there is always a newer automatic snapshot.

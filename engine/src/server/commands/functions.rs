@@ -157,6 +157,10 @@ impl Permit {
         }
         let next = old.checked_with(&changes)?;
         if !self.node.is_replicated() {
+            if functions.is_salvaged() {
+                let text = "ERR a salvaged member has the functions of its cluster; restore a snapshot of it first";
+                return Err(Failure::text(text));
+            }
             let unknown = |error| format!("UNKNOWN cannot store the libraries: {error}");
             functions.store(&next).map_err(|error| Failure::Text(unknown(error)))?;
             functions.install(&changes);
