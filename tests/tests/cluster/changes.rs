@@ -1,6 +1,7 @@
 //! Clusters that grow, shrink and replace members while they hold data and clients write.
 
 use gridkv_core::resp::Value;
+use gridkv_storage::directory::Directory;
 use gridkv_tests::checks::check_replies;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
@@ -337,6 +338,9 @@ fn survivor_of_a_lost_majority_is_salvaged() {
     // This one has lost its topology too.
     let data = &cluster.members[2].data;
     std::fs::remove_file(data.join("topology")).unwrap();
+    let [founder, joiner] =
+        [0, 2].map(|it| Directory::open(&cluster.members[it].data).unwrap().token_key());
+    assert_eq!(joiner, founder);
     for _ in 0..2 {
         let survivor = ServerProcess::on_disk(data, "--salvage true");
         check_replies(&mut survivor.connect(), "AUTH app secret; GET old:7 => value:7");

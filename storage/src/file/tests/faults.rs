@@ -161,19 +161,23 @@ fn full_disk_recovers_from_an_outage_of_reads() {
 /// The copies of a file with a corrupt record do not free it.
 #[test]
 fn full_disk_recovers_beside_a_corrupt_record() {
-    for tenth in 1..9 {
+    for corrupt_count in 1..=4 {
         let (mut fx, disk) = Fixture::new(2);
         let mut model = BTreeMap::new();
         disk.set_faults(capacity(16));
-        let corrupt = (fill_up(&mut fx, &mut model) * tenth / 10).to_be_bytes();
+        let key_count = fill_up(&mut fx, &mut model);
         fx.commit();
-        let (file, offset) = fx.location_of(&corrupt);
-        disk.flip_bit(file, offset + 500, 0);
-        model.remove(&corrupt[..]);
-        // The corrupt file is the first that has garbage.
+        let mut files = Vec::new();
+        for corrupt in (1..=corrupt_count).map(|it| (key_count * it / 8).to_be_bytes()) {
+            let (file, offset) = fx.location_of(&corrupt);
+            disk.flip_bit(file, offset + 500, 0);
+            model.remove(&corrupt[..]);
+            files.push(file);
+        }
+        // The corrupt files are the first that have garbage.
         let (first, rest): (Vec<_>, Vec<_>) =
-            model.keys().cloned().partition(|key| fx.location_of(key).0 == file);
-        for (keys, step) in [(first, tenth as usize % 4 + 2), (rest, 5)] {
+            model.keys().cloned().partition(|key| files.contains(&fx.location_of(key).0));
+        for (keys, step) in [(first, 3), (rest, 5)] {
             for key in keys.into_iter().step_by(step) {
                 fx.delete(&key);
                 model.remove(&key);
