@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::{or, pending, poll_once};
+use futures_lite::future::{or, pending};
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Version, WallTime};
 use gridkv_core::commands::embedded::output::FromOutput as _;
@@ -550,11 +550,7 @@ impl Attempt {
     ) -> Result<Verdict, Error> {
         // If this future is dropped, so is the job, which may have run the call.
         let mut open = self.job.take();
-        if let Some(mut ended) = open.take_if(|it| it.connection().has_ended()) {
-            // A follower's job also ends if its reservation has lapsed, which is no fault of the application.
-            let verdict = poll_once(&mut ended.connection().verdict).await;
-            self.has_lost_locks |= !matches!(verdict, Some(Ok(Ok(Verdict::Conflict))));
-        }
+        self.has_lost_locks |= open.take_if(|it| it.connection().has_ended()).is_some();
         loop {
             let (mut job, answer) = match open.take() {
                 Some(mut job) => {

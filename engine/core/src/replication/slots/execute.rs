@@ -232,8 +232,7 @@ impl Work for LargeConditional<'_> {
                 let ignores_expiry = is_reserved && read.value.is_some();
                 have_expired.push(
                     ignores_expiry
-                        && view.expired_version(view.key(read.key), read.version)?
-                            == Some(read.version),
+                        && view.expired_version(view.key(read.key))? == Some(read.version),
                 );
             }
             // The expired keys are read too, so that the task starts over if they are written.
@@ -282,8 +281,7 @@ fn run_conditional(
     let (mut is_current, mut has_conflict) = (true, false);
     for Mutation { key, value, version: expected, .. } in reads.iter() {
         let ignores_expiry = is_reserved && value.is_some();
-        let held =
-            if ignores_expiry { view.expired_version(view.key(key), expected)? } else { None };
+        let held = if ignores_expiry { view.expired_version(view.key(key))? } else { None };
         let current = match held.filter(|it| [*it, Version::MAX].contains(&expected)) {
             Some(version) => Mutation::new(key, None, version),
             None => {

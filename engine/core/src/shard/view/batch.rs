@@ -429,23 +429,19 @@ impl View {
     }
 
     /// Returns the version of a value that has expired, unless something else has removed it. Unlike a read,
-    /// this does not delete the value. The slot must have been reserved since the caller has `read` a version.
-    pub(crate) fn expired_version(
-        &mut self,
-        key: Key<'_>,
-        read: Version,
-    ) -> Result<Option<Version>> {
+    /// this does not delete the value.
+    pub(crate) fn expired_version(&mut self, key: Key<'_>) -> Result<Option<Version>> {
         if self.has_written(key) {
             return Ok(None);
         }
         if self.task_link().is_some() {
             let (bytes, token) = (key.bytes.to_vec(), key.token);
             let find =
-                move |store: &mut Store| store.expired_version(Key { bytes: &bytes, token }, read);
+                move |store: &mut Store| Ok(store.expired_version(Key { bytes: &bytes, token }));
             return self.query(token, None, find);
         }
         self.batch.check(key, true)?;
-        let version = self.store().expired_version(key, read)?;
+        let version = self.store().expired_version(key);
         self.batch.add_witness(key, version.unwrap_or_default());
         Ok(version)
     }
@@ -530,22 +526,17 @@ impl View {
 }
 
 impl Store {
-    fn expired_version(&mut self, key: Key<'_>, read: Version) -> Result<Option<Version>> {
-        if self.contains(key)? {
-            return Ok(None);
-        }
+    fn expired_version(&mut self, key: Key<'_>) -> Option<Version> {
         let shard = &mut self.shard;
         let version = match shard.replica.store_mut().accepted(key.token, key.bytes) {
-            Accepted::Value(Record { version, .. })
-            | Accepted::OnDisk(version)
-            | Accepted::Expired(version, _) => version,
-            // Its tombstone has been collected. The reservation has kept it from being deleted.
-            Accepted::Nothing if ![Version::ZERO, Version::MAX].contains(&read) => read,
-            Accepted::Unknown => return Err(self.missing.need_record(key.token, key.bytes)),
-            Accepted::Nothing | Accepted::Deleted(_) => return Ok(None),
+            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= shard.now) => {
+                record.version
+            }
+            Accepted::Expired(version, _) => version,
+            _ => return None,
         };
         let is_flushed = version.timestamp <= shard.flushed_at
             || shard.replica.cutoffs().tombstone(key.bytes, version).is_some();
-        Ok((!is_flushed).then_some(version))
+        (!is_flushed).then_some(version)
     }
 }
