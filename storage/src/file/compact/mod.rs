@@ -138,6 +138,8 @@ struct Job {
     has_skipped: bool,
     /// True if it only finds out whether the file is readable, and copies nothing.
     is_dry_run: bool,
+    /// Where copying continues after a dry run that has interrupted it.
+    resume_offset: Option<usize>,
     /// True if a dry run has found the file readable.
     is_verified: bool,
     /// When the dead data was last measured.
@@ -245,7 +247,7 @@ impl<D: Disk> FileStorage<D> {
         while let Some(mut job) = self.compaction.job.take().or_else(|| self.next_job()) {
             let continues = self.step_compaction(&mut job);
             match job.stage {
-                Stage::Done if job.is_dry_run => self.finish_dry_run(&job),
+                Stage::Done if job.is_dry_run => self.finish_dry_run(job),
                 Stage::Done => self.mark_emptied(&job),
                 Stage::Abandoned => self.compaction.abandoned.push(job.file),
                 _ => self.compaction.job = Some(job),
@@ -451,6 +453,7 @@ impl<D: Disk> FileStorage<D> {
             is_urgent: true,
             has_skipped: false,
             is_dry_run: false,
+            resume_offset: None,
             is_verified: damage.is_readable == Some(true),
             measured_at: self.log.now(),
             chunk_bytes: 0,

@@ -138,29 +138,29 @@ impl<D: Disk> FileStorage<D> {
         })
     }
 
-    fn candidate_of(&self, job: &Job) -> Candidate {
-        let retained =
-            retained_bytes(job.file, self.log.file(job.file), &self.log.oldest_segments());
-        Candidate { retained, gain: 0, file: job.file, segment: job.segment }
-    }
-
-    /// Turns a job into a dry run if its copies would need the reserve, and may not free its file.
+    /// Begins a dry run of the rest of a job if its copies would need the reserve, and may not free its file.
     pub(super) fn protect_reserve(&self, job: &mut Job) {
         if self.log.is_short() && !job.is_dry_run && (job.has_skipped || !job.is_verified) {
-            let candidate = self.candidate_of(job);
-            if !self.can_afford(&candidate) {
-                *job = Job { is_dry_run: true, ..self.new_job(candidate) };
+            let retained =
+                retained_bytes(job.file, self.log.file(job.file), &self.log.oldest_segments());
+            if !self.can_afford(&Candidate {
+                retained,
+                gain: 0,
+                file: job.file,
+                segment: job.segment,
+            }) {
+                (job.is_dry_run, job.resume_offset) = (true, Some(job.offset));
             }
         }
     }
 
-    /// An intact file is now compacted. One that is readable again competes for the space of a full disk.
-    pub(super) fn finish_dry_run(&mut self, job: &Job) {
-        if self.log.file(job.file).state == FileState::Sealed {
-            let own = self.candidate_of(job);
-            let is_feasible = self.can_copy(own.file, own.retained) && self.returns_space(&own);
+    /// An interrupted job continues if the rest is intact. A file that is readable again competes for the space of a
+    /// full disk like an intact one.
+    pub(super) fn finish_dry_run(&mut self, job: Job) {
+        if let Some(offset) = job.resume_offset.filter(|_| !job.has_skipped) {
+            let stage = Stage::NeedsRead;
             self.compaction.job =
-                is_feasible.then(|| Job { is_verified: true, ..self.new_job(own) });
+                Some(Job { offset, is_dry_run: false, is_verified: true, stage, ..job });
             return;
         }
         self.log.file_mut(job.file).damage.is_readable = Some(!job.has_skipped);
