@@ -28,7 +28,8 @@ use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::plugin::MemberLifecycle;
 use crate::runtime::state::CoreState;
 
-/// How long a verdict on the health waits for new reports. Probes commonly time out after a second.
+/// How long a verdict on the health waits for new reports, before it uses the cached ones. Probes commonly time out
+/// after a second.
 const REPORT_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Time allowed for the other members to learn that the node is stopping, and to receive the

@@ -1,4 +1,4 @@
-//! The data directory of a node with an on-disk backend.
+//! The data directory of a node with an on-disk backend, or of a member of a cluster.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;

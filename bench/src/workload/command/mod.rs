@@ -36,7 +36,7 @@ const FOR_ANY_TYPE: &str =
 pub(super) enum Need {
     String,
     AnyValue,
-    /// It overwrites the key.
+    /// It overwrites the key, so the key need not be loaded.
     Nothing,
     /// It may need another type, or no value.
     Unknown,
