@@ -19,6 +19,7 @@
 
 use std::time::Duration;
 
+use super::pass::Pass;
 use super::section::Section;
 use super::{AntiEntropy, Versions};
 use crate::model::NodeId;
@@ -35,9 +36,8 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 const PEER_COUNT_MAX: usize = 2;
 
 impl AntiEntropy {
-    /// Returns true if the current comparison may skip tombstones.
-    pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
-        let Some(section) = self.compared_section() else { return false };
+    /// Returns true if a comparison of `section` may skip tombstones.
+    pub(super) fn may_skip_tombstones(&self, section: &Section, versions: &impl Versions) -> bool {
         let is_safe = section.is_stable() && section.peers.len() <= PEER_COUNT_MAX;
         is_safe && !self.is_incomplete && versions.is_disk_full()
     }
@@ -48,9 +48,10 @@ impl AntiEntropy {
         &mut self,
         now: Now,
         versions: &impl Versions,
+        pass: &mut Pass,
         record: &Mutation<'_>,
     ) -> bool {
-        let (Some(view), Some(pass)) = (&self.view, &mut self.pass) else { return false };
+        let Some(view) = &self.view else { return false };
         let cutoff = now.wall + EXPIRY_MARGIN;
         if record.value.is_some() && record.expires_at.is_none_or(|it| it > cutoff) {
             return false;

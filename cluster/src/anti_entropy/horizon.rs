@@ -12,31 +12,35 @@
 //! - A node with corrupt files accepts an old record from a possibly incomplete peer only if it has
 //!   no better source.
 
+use super::section::Section;
 use super::{AntiEntropy, Versions};
 use crate::model::{NodeId, Version};
 
 impl AntiEntropy {
     /// Returns the version up to which peers are trusted about deletions. It is zero unless the
     /// store was replaced or the compared slots are being backfilled.
-    pub(super) fn trusted_deletions_through(&self) -> Version {
-        let is_new = self.compared_section().is_some_and(|section| !section.is_replica);
-        let view = self.view.as_ref().filter(|_| self.is_recovering() || is_new);
+    pub(super) fn trusted_deletions_through(&self, section: &Section) -> Version {
+        let view = self.view.as_ref().filter(|_| self.is_recovering() || !section.is_replica);
         view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
     }
 
     /// Returns the version up to which this node, while incomplete, ignores the records of a
     /// recovering peer, because another peer holds those that were not deleted.
-    pub(super) fn ignored_through(&self) -> Version {
+    pub(super) fn ignored_through(&self, section: &Section) -> Version {
         let Some(view) = &self.view else { return Version::ZERO };
-        let has_source = || self.compared_section().is_some_and(|it| it.has_intact_peer(view));
+        let has_source = || section.has_intact_peer(view);
         if self.is_incomplete && has_source() { view.topology.gc.horizon() } else { Version::ZERO }
     }
 
     /// Returns true if this node may have lost old records to corruption and `peer` is the best
     /// remaining source.
-    pub(super) fn needs_old_records_from(&self, peer: NodeId, versions: &impl Versions) -> bool {
+    pub(super) fn needs_old_records_from(
+        &self,
+        section: &Section,
+        peer: NodeId,
+        versions: &impl Versions,
+    ) -> bool {
         let Some(view) = &self.view else { return false };
-        let Some(section) = self.compared_section() else { return false };
         versions.is_damaged() && section.intact_peers(view).all(|node| node == peer)
     }
 

@@ -37,7 +37,9 @@ mod disk_full;
 mod dropped_writes;
 mod horizon;
 mod pass;
+mod pipeline;
 mod repair;
+mod reservations;
 mod rounds;
 mod section;
 mod slow_links;
@@ -56,7 +58,8 @@ use fastrand::Rng;
 use self::corruption::CorruptionRetry;
 use self::dropped_writes::DroppedWrites;
 pub use self::pass::compare;
-use self::pass::{Pass, PassProgress, transfer_time};
+use self::pass::{Pass, PassProgress};
+use self::pipeline::Pipeline;
 use self::repair::Repair;
 pub use self::repair::{RepairFailure, RepairProgress};
 pub use self::rounds::GarbageStats;
@@ -74,7 +77,7 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::probe;
 use crate::quorum::{OpError, QuorumConfig, View};
 use crate::topology::slots::Backfill;
-use crate::wire::anti_entropy::ComparisonReply;
+use crate::wire::anti_entropy::{ComparisonReply, Records};
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId};
 
 /// First request ID used by anti-entropy. Coordinators use the IDs below it.
@@ -163,8 +166,9 @@ pub struct AntiEntropy {
     /// True while this node is recovering or backfilling slots. Completing either requires a
     /// topology change.
     is_incomplete: bool,
-    /// The comparison in progress.
-    pass: Option<Pass>,
+    /// The comparisons in progress, oldest first. Each is of a different section.
+    passes: Vec<Pass>,
+    pipeline: Pipeline,
     /// ID of the most recent request.
     request_id: RequestId,
     /// For each unreachable peer, a lower bound on the timestamps of the writes missed since it
@@ -173,11 +177,9 @@ pub struct AntiEntropy {
     /// The [`arrival_horizon`] of the newest record in the stores when they were opened. Peer
     /// records newer than this may have been missed.
     startup_horizon: Timestamp,
-    /// Time of the next comparison.
+    /// Time of the next comparison of a section that has none in progress.
     next_pass_at: Option<Instant>,
     report_at: Option<Instant>,
-    /// Rate limit: no request is sent before this time.
-    throttled_until: Instant,
     round: Round,
     dropped: DroppedWrites,
     corruption: Option<CorruptionRetry>,
@@ -204,13 +206,13 @@ impl AntiEntropy {
             view: None,
             sections: Vec::new(),
             is_incomplete: false,
-            pass: None,
+            passes: Vec::new(),
+            pipeline: Pipeline::new(config.bytes_per_second),
             request_id: REQUEST_ID_MIN,
             missed_since: BTreeMap::new(),
             startup_horizon: arrival_horizon(opened_at, config.drift_max),
             next_pass_at: None,
             report_at: None,
-            throttled_until: Instant::ZERO,
             round: Round::default(),
             dropped: DroppedWrites::default(),
             corruption: None,
@@ -252,13 +254,9 @@ impl AntiEntropy {
 
     /// Returns the time at which to call [`AntiEntropy::advance`] if no other event occurs first.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let pass_at = match &self.pass {
-            Some(pass) if pass.is_waiting() => Some(pass.deadline),
-            Some(pass) => Some(pass.deadline.min(self.throttled_until)),
-            None => self.next_pass_at.map(|at| at.max(self.throttled_until)),
-        };
         [
-            pass_at,
+            self.passes.iter().filter_map(Pass::deadline).min(),
+            self.next_request_at(),
             self.report_at,
             self.round.check_at,
             self.dropped.due_at(),
@@ -294,13 +292,13 @@ impl AntiEntropy {
         if let Some(previous) = &previous {
             self.schedule_new_backfills(now.at, previous, view);
         }
-        if let Some(pass) = &mut self.pass
-            && !view.reachable.contains(&pass.peer)
-        {
-            pass.fail();
-        }
+        self.passes.iter_mut().filter(|it| !view.reachable.contains(&it.peer)).for_each(Pass::fail);
+        let was_incomplete = self.is_incomplete;
         self.is_incomplete =
             self.is_recovering() || self.sections.iter().any(|it| it.needs_backfill(view));
+        if self.is_incomplete && !was_incomplete {
+            self.pipeline.expect_long_replies();
+        }
         self.report_at = self.is_incomplete.then_some(now.at);
         self.track_outage(view);
         self.schedule();
@@ -320,6 +318,7 @@ impl AntiEntropy {
 
     /// Schedules a comparison of all sections with a peer.
     fn schedule_comparison(&mut self, node: NodeId, due_at: Instant, newer_than: Timestamp) {
+        self.pipeline.expect_long_replies();
         self.sections.iter_mut().for_each(|section| section.is_surveyed &= !section.is_peer(node));
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| peer.node == node) {
@@ -349,12 +348,10 @@ impl AntiEntropy {
             }
         }
         self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));
-        if let Some(pass) = &self.pass {
+        self.passes.retain(|pass| {
             let section = self.sections.get(pass.section_index);
-            if section.is_none_or(|it| it.epoch != pass.epoch || it.range != pass.section_range) {
-                self.pass = None;
-            }
-        }
+            section.is_some_and(|it| it.epoch == pass.epoch && it.range == pass.section_range)
+        });
     }
 
     /// Handles a peer's reply to a request of a comparison or a stream.
@@ -366,44 +363,56 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let Some(pass) = &mut self.pass else { return };
-        if reply.id != self.request_id || from != pass.peer {
+        let find = |(index, pass): (usize, &mut Pass)| {
+            Some((index, pass.end_request(now.at, from, reply.id)?))
+        };
+        let Some((index, range)) = self.passes.iter_mut().enumerate().find_map(find) else {
             return;
-        }
+        };
+        let mut pass = self.passes.remove(index);
+        self.passes.iter_mut().for_each(|it| it.on_other_reply(now.at, from, reply.id));
         match (reply.kind, &pass.stream) {
-            (ReplyKind::Streamed, Some(_)) => self.on_stream_reply(now, versions, mutation),
+            (ReplyKind::Streamed, Some(_)) => {
+                self.on_stream_reply(now, versions, &mut pass, mutation);
+            }
             (
                 ReplyKind::Compared { is_complete } | ReplyKind::ComparedWithGaps { is_complete },
                 None,
             ) => {
                 pass.has_gaps |= matches!(reply.kind, ReplyKind::ComparedWithGaps { .. });
-                self.on_comparison_reply(now, versions, from, is_complete, mutation);
+                match mutation.map(ComparisonReply::decode) {
+                    Some(Ok(response)) => {
+                        let merge_count = pass.on_reply(range, versions, is_complete, &response);
+                        self.pipeline.on_reply(now.at, mutation, merge_count > 0);
+                        if let ComparisonReply::Records(records) = response {
+                            self.on_records(now, versions, &mut pass, is_complete, records);
+                        }
+                    }
+                    _ => pass.fail(),
+                }
             }
             _ => pass.fail(),
         }
+        self.passes.insert(index, pass);
     }
 
-    fn on_comparison_reply(
+    /// Merges the records of a reply, except those that are unwanted or have to wait.
+    fn on_records(
         &mut self,
         now: Now,
         versions: &impl Versions,
-        from: NodeId,
+        pass: &mut Pass,
         is_complete: bool,
-        mutation: Option<&Mutation<'_>>,
+        records: Records<'_>,
     ) {
+        let section = &self.sections[pass.section_index];
         let purged_through = self.purged_through();
-        let ignored_up_to = self.ignored_through();
-        let trusted_through = self.trusted_deletions_through();
-        let needs_old = self.needs_old_records_from(from, versions);
-        let Some(pass) = &mut self.pass else { return };
-        let Some(Ok(response)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
+        let trusted_through = self.trusted_deletions_through(section);
         // An incomplete peer may have lost tombstones.
-        let distrusts_old = !is_complete && !needs_old;
-        let ignored_up_to = if is_complete { Version::ZERO } else { ignored_up_to };
-        let has_subranges = matches!(response, ComparisonReply::Subranges(_));
-        probe!(has_subranges, "copies that differ in some parts");
-        let merge_count = pass.on_reply(now.at, versions, is_complete, &response);
-        let ComparisonReply::Records(records) = response else { return };
+        let distrusts_old =
+            !is_complete && !self.needs_old_records_from(section, pass.peer, versions);
+        let ignored_up_to = if is_complete { Version::ZERO } else { self.ignored_through(section) };
+        let may_skip = self.may_skip_tombstones(section, versions);
         if is_complete {
             for (token, version) in records.deleted().filter(|it| it.1 <= trusted_through) {
                 let Ok(stored) = only_version(versions, token) else { return pass.fail() };
@@ -413,40 +422,31 @@ impl AntiEntropy {
                 }
             }
         }
-        if merge_count == 0 {
-            return;
-        }
-        if let Some(rate) = self.config.bytes_per_second {
-            self.throttled_until = self.throttled_until.max(now.at) + transfer_time(mutation, rate);
-            pass.extend_deadline(self.throttled_until);
-        }
-        // Merge requests get their own request ID.
-        self.request_id += 1;
         let request =
-            PeerRequest { id: self.request_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
+            PeerRequest { id: pass.merge_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
         if pass.is_fetching_heads {
-            let heads = records.iter().map(|(archive, _)| archive.to_vec());
-            self.outputs.extend(heads.map(|it| AntiEntropyOutput::MergeHead(request.id, from, it)));
+            let merge = |(head, _): (&[u8], _)| {
+                AntiEntropyOutput::MergeHead(request.id, pass.peer, head.to_vec())
+            };
+            self.outputs.extend(records.iter().map(merge));
             return;
         }
-        let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter() {
             // A tombstone or expired record may already be purged here but not yet on the peer.
             let is_expired = mutation.expires_at.is_some_and(|at| at <= now.wall);
             let is_purged = mutation.version <= purged_through
                 && (mutation.value.is_none() || is_expired || distrusts_old);
             let is_ignored = mutation.version <= ignored_up_to;
-            let is_unwanted = is_purged || is_ignored;
-            if is_unwanted || may_skip && self.try_skip(now, versions, &mutation) {
-                if let Some(pass) = &mut self.pass {
-                    // A skipped value is fetched again until it has become a tombstone.
-                    pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
-                    self.sections[pass.section_index].has_ignored_old |= is_ignored;
-                }
+            let is_unwanted =
+                is_purged || is_ignored || self.try_postpone(now, versions, pass, &mutation);
+            if is_unwanted || may_skip && self.try_skip(now, versions, pass, &mutation) {
+                // A skipped value is fetched again until it has become a tombstone.
+                pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
+                self.sections[pass.section_index].has_ignored_old |= is_ignored;
                 continue;
             }
-            if let Some((view, pass)) = self.view.as_ref().zip(self.pass.as_ref()) {
-                self.sections[pass.section_index].record_old_value(from, &mutation, view);
+            if let Some(view) = &self.view {
+                self.sections[pass.section_index].record_old_value(pass.peer, &mutation, view);
             }
             self.merge(request, archive);
         }
@@ -462,10 +462,7 @@ impl AntiEntropy {
     /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node
     /// cannot issue versions, if any.
     pub fn on_merged(&mut self, now: Now, reply: Reply, clock_error: Option<OpError>) {
-        // A stream has the merges of several replies in flight.
-        let Some(pass) = self.pass.as_mut().filter(|it| reply.id > it.previous_request_id) else {
-            return;
-        };
+        let Some(pass) = self.passes.iter_mut().find(|it| it.merge_id == reply.id) else { return };
         let section = &self.sections[pass.section_index];
         let replica_count = section.peers.len() + usize::from(section.is_replica);
         // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
@@ -488,45 +485,17 @@ impl AntiEntropy {
         pass.on_merged(now.at, is_merged);
     }
 
-    /// Fails the comparison with a peer that has been lost and will not reply.
+    /// Fails the comparisons with a peer that has been lost and will not reply.
     pub fn on_peer_lost(&mut self, node: NodeId) {
-        if let Some(pass) = &mut self.pass
-            && pass.peer == node
-        {
-            pass.fail();
-        }
+        self.passes.iter_mut().filter(|it| it.peer == node).for_each(Pass::fail);
     }
 
-    /// Starts comparisons that are due and sends the next request.
+    /// Starts comparisons that are due and sends the next requests.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
         self.expire_feeding(now.at);
         self.fetch_dropped_writes(now.at, versions);
-        loop {
-            let next_at = self.next_pass_at.map(|at| at.max(self.throttled_until));
-            if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
-                if versions.has_backlog() {
-                    // Merges are never refused, so those of failed passes would pile up.
-                    self.throttled_until = now.at + RETRY_DELAY;
-                } else {
-                    self.start_pass(now.at, versions);
-                }
-            }
-            let Some(pass) = &mut self.pass else { break };
-            if pass.deadline <= now.at {
-                pass.fail();
-            }
-            match pass.progress() {
-                PassProgress::Waiting => break,
-                PassProgress::Ready if self.throttled_until > now.at => break,
-                PassProgress::Ready => {
-                    self.send_request(now.at, versions);
-                    break;
-                }
-                outcome => {
-                    let pass = self.pass.take().expect("a pass is in progress");
-                    self.finish_pass(now.at, &pass, outcome);
-                }
-            }
+        if !self.passes.is_empty() || self.next_pass_at.is_some_and(|at| at <= now.at) {
+            self.advance_passes(now.at, versions);
         }
         if self.report_at.is_some_and(|at| at <= now.at) {
             self.report_progress(now.at);
@@ -570,35 +539,12 @@ impl AntiEntropy {
         view.local.is_some_and(|local| view.is_recovering(local))
     }
 
-    /// Returns the section of the comparison in progress.
-    fn compared_section(&self) -> Option<&Section> {
-        self.pass.as_ref().map(|pass| &self.sections[pass.section_index])
-    }
-
-    fn send_request(&mut self, now: Instant, versions: &impl Versions) {
-        let pass = self.pass.as_mut().expect("a pass is in progress");
-        self.request_id += 1;
-        self.stats.requests += 1;
-        if let Some(request) = pass.next_stream_request(now, self.request_id) {
-            return self.outputs.push_back(request);
-        }
-        let Ok(query) = pass.next_request(now, versions) else { return pass.fail() };
-        let kind =
-            if pass.is_fetching_heads { PeerRequestKind::Heads } else { PeerRequestKind::Compare };
-        self.outputs.push_back(AntiEntropyOutput::PeerRequest {
-            to: pass.peer,
-            token: query.range.first,
-            request: PeerRequest { id: self.request_id, epoch: pass.epoch, kind },
-            query: Rc::new(query.encode()),
-        });
-    }
-
     /// Starts the next comparison. Incomplete sections go first, then the most overdue.
     fn start_pass(&mut self, now: Instant, versions: &impl Versions) {
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
         let mut next: Option<(_, &Peer)> = None;
-        for (index, section) in self.sections.iter().enumerate() {
+        for (index, section) in self.idle_sections() {
             let is_incomplete = self.is_incomplete && !section.is_caught_up(&view, is_recovering);
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
                 let rank = (!is_incomplete, peer.due_at, index);
@@ -614,9 +560,12 @@ impl AntiEntropy {
         let section = &self.sections[index];
         let mut pass = Pass::new(index, section, peer, member.shard_count, now, timeout);
         pass.is_fetching_heads = is_recovering || !section.is_stable();
-        pass.previous_request_id = self.request_id;
-        self.pass = Some(pass);
-        self.plan_stream(versions);
+        pass.may_postpone = !self.is_incomplete && peer.may_postpone();
+        pass.stream = self.plan_stream(&pass, versions);
+        self.request_id += 1;
+        pass.merge_id = self.request_id;
+        self.passes.push(pass);
+        self.schedule();
     }
 
     /// Completes a comparison and schedules the next one.
@@ -634,13 +583,14 @@ impl AntiEntropy {
         peer.refusal = pass.refusal;
         if let PassProgress::Done { is_complete } = outcome {
             self.stats.compared += 1;
-            self.round.record_work(now.saturating_since(started_at));
+            self.round.record_work(started_at, now);
             peer.failed_count = 0;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);
             peer.newer_than = Timestamp::ZERO;
             peer.compared_at = Some(now);
             (peer.started_at, peer.has_gaps) = (Some(started_at), pass.has_gaps);
+            peer.postponed = pass.postponed;
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
                 MergeState::Complete => MergeState::Complete,
@@ -669,10 +619,16 @@ impl AntiEntropy {
         self.schedule();
     }
 
+    /// Returns the sections that are not being compared, with their indexes.
+    fn idle_sections(&self) -> impl Iterator<Item = (usize, &Section)> {
+        let is_idle = |index| self.passes.iter().all(|it| it.section_index != index);
+        self.sections.iter().enumerate().filter(move |it| is_idle(it.0))
+    }
+
     /// Sets the time of the next comparison.
     fn schedule(&mut self) {
         let Some(view) = &self.view else { return };
-        let peers = self.sections.iter().flat_map(|section| &section.peers);
+        let peers = self.idle_sections().flat_map(|(_, section)| &section.peers);
         let reachable = peers.filter(|peer| view.is_responsive(peer.node));
         self.next_pass_at = reachable.map(|peer| peer.due_at).min();
     }

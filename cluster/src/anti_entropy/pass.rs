@@ -1,7 +1,7 @@
 //! A pass: one comparison of a section with one peer, which fetches and merges the records that
 //! this node is missing.
 //!
-//! A pass sends nothing itself. It returns one request at a time, each for a range of tokens:
+//! A pass sends nothing itself. Each of its requests is for a range of tokens, and several may be outstanding:
 //!
 //! ```text
 //!   local keys       request           reply
@@ -20,10 +20,10 @@ use super::section::{Peer, Section};
 use super::stream::Stream;
 use super::{AntiEntropyOutput, Versions};
 use crate::model::digest::{Digest, SUBRANGE_COUNT, Stalled, TokenRange};
-use crate::model::mutation::Mutation;
 use crate::model::time::Instant;
 use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
+use crate::probe;
 use crate::quorum::TRANSIT_MAX;
 use crate::wire::anti_entropy::{
     ComparisonReply, ComparisonRequest, RECENT_COUNT_MAX, Summary, VERSION_COUNT_MAX,
@@ -36,10 +36,8 @@ pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
 /// The state of a pass, which determines the caller's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassProgress {
-    /// The next request can be sent.
-    Ready,
-    /// A reply or a merge is outstanding.
-    Waiting,
+    /// A range has yet to be requested, or a reply or a merge is outstanding.
+    Running,
     /// All records are merged. `is_complete` is true if the peer was known to hold every write
     /// that it acknowledged.
     Done { is_complete: bool },
@@ -69,17 +67,22 @@ pub(super) struct Pass {
     newer_than: Timestamp,
     /// Stack of ranges to compare.
     pending: Vec<PendingRange>,
-    /// The range of the outstanding request.
-    in_flight: Option<PendingRange>,
+    /// The outstanding requests, whose ranges do not overlap.
+    in_flight: Vec<(RequestId, TokenRange)>,
     /// Set until the stream that precedes the comparison has ended.
     pub(super) stream: Option<Stream>,
-    /// The ID of the last request before the pass.
-    pub(super) previous_request_id: RequestId,
+    /// The request ID of all its merges.
+    pub(super) merge_id: RequestId,
+    /// The number of keys that were scanned for the latest request.
+    pub(super) scanned_count: u64,
     /// Number of merges in flight.
     merge_count: usize,
     is_peer_complete: bool,
     /// True if the peer may have omitted corrupt records.
     pub(super) has_gaps: bool,
+    /// True if it may [postpone](super::reservations) records, and the timestamp of the oldest such record.
+    pub(super) may_postpone: bool,
+    pub(super) postponed: Option<Timestamp>,
     has_failed: bool,
     /// True while the peer's heads are fetched, which precedes its records (rule M2 of
     /// [`crate::leader`]).
@@ -87,8 +90,8 @@ pub(super) struct Pass {
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
     pub(super) started_at: Instant,
-    /// Deadline for the next reply.
-    pub(super) deadline: Instant,
+    /// Deadline for the next reply or merge.
+    deadline: Instant,
     timeout: Duration,
     requested_at: Instant,
 }
@@ -110,12 +113,15 @@ impl Pass {
             section_range: section.range,
             newer_than: peer.newer_than,
             pending: vec![PendingRange { range: section.range, differs: peer.has_missed_writes() }],
-            in_flight: None,
+            in_flight: Vec::new(),
             stream: None,
-            previous_request_id: 0,
+            merge_id: 0,
+            scanned_count: 0,
             merge_count: 0,
             is_peer_complete: true,
             has_gaps: false,
+            may_postpone: false,
+            postponed: None,
             has_failed: false,
             is_fetching_heads: false,
             refusal: None,
@@ -127,19 +133,19 @@ impl Pass {
     }
 
     /// Returns the state, after queuing the full comparison if the recent records are done.
-    pub(super) fn progress(&mut self) -> PassProgress {
-        if self.has_failed {
+    pub(super) fn progress(&mut self, now: Instant) -> PassProgress {
+        if self.has_failed || self.deadline().is_some_and(|at| at <= now) {
             return PassProgress::Failed;
         }
-        if self.is_waiting() {
-            return PassProgress::Waiting;
+        if self.outstanding_count() > 0 {
+            return PassProgress::Running;
         }
         if self.stream.take_if(|it| it.is_done()).is_some() {
             // The comparison has not begun, and the duration of a stream says nothing about later ones.
             self.started_at = self.requested_at;
         }
         if self.stream.is_some() {
-            return PassProgress::Ready;
+            return PassProgress::Running;
         }
         if self.pending.is_empty() && std::mem::take(&mut self.is_fetching_heads) {
             let differs = self.newer_than > Timestamp::ZERO;
@@ -152,7 +158,7 @@ impl Pass {
         if self.pending.is_empty() {
             PassProgress::Done { is_complete: self.is_peer_complete }
         } else {
-            PassProgress::Ready
+            PassProgress::Running
         }
     }
 
@@ -163,29 +169,51 @@ impl Pass {
         id: RequestId,
     ) -> Option<AntiEntropyOutput> {
         let request = self.stream.as_ref()?.request(self.peer, id);
-        self.in_flight = Some(PendingRange { range: self.section_range, differs: true });
-        (self.requested_at, self.deadline) = (now, now + self.timeout);
+        self.start_request(now, id, self.section_range);
         Some(request)
     }
 
-    /// Ends the outstanding request of the stream, if any, and returns the stream. It must be put back.
-    pub(super) fn take_stream_for_reply(&mut self, now: Instant) -> Option<Stream> {
-        self.in_flight.take()?;
+    fn start_request(&mut self, now: Instant, id: RequestId, range: TokenRange) {
+        if self.in_flight.is_empty() {
+            self.deadline = now + self.timeout;
+        }
+        self.in_flight.push((id, range));
+        self.requested_at = now;
+    }
+
+    /// Ends the request that a reply answers, and returns its range. Returns `None` if it has no such request.
+    pub(super) fn end_request(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        id: RequestId,
+    ) -> Option<TokenRange> {
+        let index = self.in_flight.iter().position(|it| it.0 == id && from == self.peer)?;
         self.deadline = now + self.timeout;
-        self.stream.take()
+        Some(self.in_flight.swap_remove(index).1)
+    }
+
+    /// Restarts the timeout if its requests have been queued behind the one that `from` has answered.
+    pub(super) fn on_other_reply(&mut self, now: Instant, from: NodeId, id: RequestId) {
+        if from == self.peer
+            && !self.in_flight.is_empty()
+            && self.in_flight.iter().all(|it| it.0 > id)
+        {
+            self.deadline = self.deadline.max(now + self.timeout);
+        }
     }
 
     pub(super) const fn add_merges(&mut self, count: usize) {
         self.merge_count += count;
     }
 
-    /// Builds the next request. Panics unless the pass is [ready](PassProgress::Ready).
+    /// Builds the next request. Panics unless the pass is [ready](Self::is_ready).
     pub(super) fn next_request(
         &mut self,
         now: Instant,
+        id: RequestId,
         versions: &impl Versions,
     ) -> Result<ComparisonRequest, Stalled> {
-        assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
         let PendingRange { mut range, differs } =
             self.pending.pop().expect("the pass has a range left");
         // Ends the range at `last` and queues the rest. The range must fit into one shard of the
@@ -201,7 +229,9 @@ impl Pass {
         let is_recent_only = self.newer_than > Timestamp::ZERO;
         let count_max = if is_recent_only { RECENT_COUNT_MAX } else { VERSION_COUNT_MAX };
         let (mut digest, mut local) = (Digest::default(), Vec::new());
+        self.scanned_count = 0;
         let mut visit = |token, version: Version| {
+            self.scanned_count += 1;
             if version.timestamp > self.newer_than {
                 digest.add(token, version);
                 if local.len() <= count_max {
@@ -223,26 +253,24 @@ impl Pass {
         } else {
             Summary::Digest(digest)
         };
-        self.in_flight = Some(PendingRange { range, differs });
-        (self.requested_at, self.deadline) = (now, now + self.timeout);
+        self.start_request(now, id, range);
         Ok(ComparisonRequest { range, newer_than: self.newer_than, summary })
     }
 
-    /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true
+    /// Handles the peer's reply for `range`, and returns the number of records to merge. `is_complete` is true
     /// if the peer is known to hold every write that it acknowledged in the range.
     pub(super) fn on_reply(
         &mut self,
-        now: Instant,
+        range: TokenRange,
         versions: &impl Versions,
         is_complete: bool,
         reply: &ComparisonReply<'_>,
     ) -> usize {
-        let Some(PendingRange { range, .. }) = self.in_flight.take() else { return 0 };
-        self.deadline = now + self.timeout;
         self.is_peer_complete &= is_complete;
         match reply {
             ComparisonReply::Equal => {}
             ComparisonReply::Subranges(remote) => {
+                probe!(true, "copies that differ in some parts");
                 let Ok(local) = subrange_digests(versions, range, self.newer_than) else {
                     self.fail();
                     return 0;
@@ -270,8 +298,9 @@ impl Pass {
                         self.has_failed = true;
                     }
                 }
-                self.merge_count += records.iter().count();
-                return self.merge_count;
+                let count = records.iter().count();
+                self.merge_count += count;
+                return count;
             }
         }
         0
@@ -284,20 +313,33 @@ impl Pass {
         self.deadline = now + self.timeout;
     }
 
-    /// Accounts for the rate limit, which delays the next request until `resume_at`.
-    pub(super) fn extend_deadline(&mut self, resume_at: Instant) {
-        self.deadline = self.deadline.max(resume_at + self.timeout);
-    }
-
     pub(super) fn on_link_moved(&mut self, now: Instant) {
-        self.extend_deadline(now.min(self.requested_at + 2 * TRANSIT_MAX));
+        let moved_at = now.min(self.requested_at + 2 * TRANSIT_MAX);
+        self.deadline = self.deadline.max(moved_at + self.timeout);
     }
 
-    /// Returns true while a reply or a merge is outstanding. A comparison would return unmerged records again.
-    pub(super) fn is_waiting(&self) -> bool {
-        let may_request =
-            self.stream.as_ref().map_or(self.merge_count == 0, |it| it.allows(self.merge_count));
-        self.in_flight.is_some() || !may_request
+    /// Returns true if the next request has to wait for the local store.
+    fn awaits_merges(&self) -> bool {
+        self.stream.as_ref().map_or(self.merge_count > 0, |it| !it.allows(self.merge_count))
+    }
+
+    /// Returns the number of outstanding requests. Merges that it waits for count as one.
+    pub(super) fn outstanding_count(&self) -> usize {
+        self.in_flight.len() + usize::from(self.awaits_merges())
+    }
+
+    /// Returns the time at which it fails without a reply, or `None` if it waits for none.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        (self.outstanding_count() > 0).then_some(self.deadline)
+    }
+
+    /// Returns true if it has a request to send.
+    pub(super) fn is_ready(&self) -> bool {
+        let has_request = match &self.stream {
+            Some(stream) => self.in_flight.is_empty() && !stream.is_done(),
+            None => !self.pending.is_empty(),
+        };
+        has_request && !self.awaits_merges()
     }
 
     pub(super) const fn fail(&mut self) {
@@ -352,11 +394,4 @@ pub fn compare(
     } else {
         ComparisonReply::Subranges(subranges)
     })
-}
-
-/// Returns the time needed to transfer a reply at `rate` bytes per second.
-#[expect(clippy::cast_precision_loss, reason = "an approximate duration is sufficient")]
-pub(super) fn transfer_time(response: Option<&Mutation<'_>>, rate: u64) -> Duration {
-    let bytes = response.and_then(|it| it.value).map_or(0, <[u8]>::len);
-    Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }

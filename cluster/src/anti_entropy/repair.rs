@@ -60,6 +60,7 @@ impl AntiEntropy {
             let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
             peers.for_each(|peer| peer.failed_count = 0);
         }
+        self.sections.iter_mut().flat_map(|it| &mut it.peers).for_each(Peer::require_postponed);
         // Repeated on every call, because a replica set change invalidates earlier comparisons.
         self.require_since(now, since);
         let mut by_node = BTreeMap::<NodeId, Vec<&Peer>>::new();
@@ -108,6 +109,7 @@ impl AntiEntropy {
         let index = self.sections.partition_point(|section| section.range.last < token);
         let section = self.sections.get_mut(index).filter(|section| section.range.contains(token));
         let Some(peer) = section.and_then(|it| it.peer_mut(node)) else { return false };
+        peer.require_postponed();
         if peer.is_compared_since(since) && !peer.has_gaps {
             return peer.refusal.is_none() && !peer.has_skipped_tombstones;
         }

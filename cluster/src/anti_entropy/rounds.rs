@@ -56,13 +56,16 @@ pub(super) struct Round {
     /// Time spent on the comparisons of this round and of the previous round.
     work: Duration,
     last_work: Duration,
+    /// The end of the latest comparison in this round.
+    worked_until: Instant,
 }
 
 impl Round {
-    /// Adds the duration of a successful comparison.
-    pub(super) fn record_work(&mut self, elapsed: Duration) {
+    /// Adds the duration of a successful comparison, except where it overlaps earlier ones.
+    pub(super) fn record_work(&mut self, started_at: Instant, now: Instant) {
         if self.is_active {
-            self.work += elapsed;
+            self.work += now.saturating_since(started_at.max(self.worked_until));
+            self.worked_until = now;
         }
     }
 }
@@ -99,6 +102,7 @@ impl AntiEntropy {
                 is_active: false,
                 work: Duration::ZERO,
                 last_work: self.round.work,
+                worked_until: now.at,
             };
         }
     }
@@ -131,6 +135,7 @@ impl AntiEntropy {
                 // The clock may have been wrong at the start of the round or may be wrong now.
                 let floor =
                     self.round.floor.min(arrival_horizon(now.timestamp(), self.config.drift_max));
+                let floor = self.below_postponed(floor);
                 self.outputs.push_back(AntiEntropyOutput::GcReport(self.round.number, floor));
             }
         }

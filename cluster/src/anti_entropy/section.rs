@@ -49,6 +49,8 @@ pub(super) struct Peer {
     pub(super) refusal: Option<Reason>,
     /// True if the peer may have omitted corrupt records from the last successful comparison.
     pub(super) has_gaps: bool,
+    /// The timestamp of the oldest record that the last successful comparison has [postponed](super::reservations).
+    pub(super) postponed: Option<Timestamp>,
     /// True if this peer's tombstones were [skipped](super::disk_full).
     pub(super) has_skipped_tombstones: bool,
     /// True if a value below the fence was fetched from this peer since the last successful

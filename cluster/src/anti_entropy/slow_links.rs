@@ -28,7 +28,7 @@ impl AntiEntropy {
     /// Records that a slow link with `node` has delivered bytes, which restarts the timeout of a comparison.
     pub fn on_link_moved(&mut self, now: Instant, node: NodeId) {
         self.slow_links.moved_at.insert(node, now);
-        self.pass.iter_mut().filter(|it| it.peer == node).for_each(|it| it.on_link_moved(now));
+        self.passes.iter_mut().filter(|it| it.peer == node).for_each(|it| it.on_link_moved(now));
     }
 
     /// Records that a peer's catch-up has writes for this core, which is [behind](Self::is_behind) meanwhile.

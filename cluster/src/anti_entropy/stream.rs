@@ -15,7 +15,7 @@
 
 use std::rc::Rc;
 
-use super::pass::transfer_time;
+use super::pass::Pass;
 use super::section::Section;
 use super::{AntiEntropy, AntiEntropyOutput, Versions};
 use crate::model::NodeId;
@@ -185,35 +185,29 @@ impl Section {
 }
 
 impl AntiEntropy {
-    /// Lets the pass that has just been created begin with a stream, if its section wants one.
-    pub(super) fn plan_stream(&mut self, versions: &impl Versions) {
+    /// Returns the stream with which a new pass begins, if its section wants one.
+    pub(super) fn plan_stream(&self, pass: &Pass, versions: &impl Versions) -> Option<Stream> {
+        let (view, count_min) = (self.view.as_ref()?, self.config.stream_count_min?);
         let is_recovering = self.is_recovering();
-        let (Some(view), Some(pass), Some(count_min)) =
-            (&self.view, &mut self.pass, self.config.stream_count_min)
-        else {
-            return;
-        };
         let wants_stream = |it: &&Section| it.wants_stream(pass.peer, view, is_recovering);
-        if wants_stream(&&self.sections[pass.section_index])
+        let is_wanted = wants_stream(&&self.sections[pass.section_index])
             && view.topology.version >= VERSION_STREAMS
             && !view.is_recovering(pass.peer)
-            && !versions.lacks_space()
-        {
-            let sections = self.sections.iter().filter(wants_stream);
-            pass.stream = Some(Stream::new(sections, pass.shard_count, count_min));
-        }
+            && !versions.lacks_space();
+        let sections = self.sections.iter().filter(wants_stream);
+        is_wanted.then(|| Stream::new(sections, pass.shard_count, count_min))
     }
 
-    /// Handles the reply to a request of the current stream. A peer sends only the records of slots for which it
+    /// Handles the reply to a request of a stream. A peer sends only the records of slots for which it
     /// is complete, so the [rules](super::horizon) for other peers do not apply.
     pub(super) fn on_stream_reply(
         &mut self,
         now: Now,
         versions: &impl Versions,
+        pass: &mut Pass,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let Some(pass) = &mut self.pass else { return };
-        let Some(mut stream) = pass.take_stream_for_reply(now.at) else { return };
+        let Some(mut stream) = pass.stream.take() else { return };
         let (ranges, reply) =
             (stream.ranges().to_vec(), mutation.and_then(|it| StreamReply::decode(it).ok()));
         let is_answered = match reply {
@@ -221,12 +215,8 @@ impl AntiEntropy {
                 stream.on_survey(survey, &samples.iter().collect::<Vec<_>>(), versions).is_ok()
             }
             Some(StreamReply::Records(next, records)) => {
-                if let Some(rate) = self.config.bytes_per_second {
-                    self.throttled_until =
-                        self.throttled_until.max(now.at) + transfer_time(mutation, rate);
-                    pass.extend_deadline(self.throttled_until);
-                }
-                stream.on_records(next, self.merge_streamed(now, &ranges, records))
+                self.pipeline.on_reply(now.at, mutation, true);
+                stream.on_records(next, self.merge_streamed(now, pass, &ranges, records))
             }
             None => false,
         };
@@ -237,7 +227,7 @@ impl AntiEntropy {
         } else if stream.ranges() != ranges {
             self.mark_surveyed(&ranges);
         }
-        self.pass.as_mut().expect("the pass continues").stream = Some(stream);
+        pass.stream = Some(stream);
     }
 
     /// Records that the sections which start in these ranges need no further stream. The shards of a peer are
@@ -252,15 +242,12 @@ impl AntiEntropy {
     fn merge_streamed(
         &mut self,
         now: Now,
+        pass: &mut Pass,
         ranges: &[WantedRange],
         records: List<'_, Mutation<'_>>,
     ) -> usize {
-        let (Some(view), Some(peer)) = (self.view.clone(), self.pass.as_ref().map(|it| it.peer))
-        else {
-            return 0;
-        };
+        let Some(view) = self.view.clone() else { return 0 };
         let (purged_through, mut count) = (self.purged_through(), 0);
-        self.request_id += 1;
         for (archive, record) in List::<&[u8]>::new(records.bytes()).iter().zip(records.iter()) {
             let token = view.placement.token(record.key);
             let is_dead =
@@ -274,9 +261,9 @@ impl AntiEntropy {
             if let Some(section) = self.sections.get_mut(index).filter(is_current)
                 && !(is_dead && record.version <= purged_through)
             {
-                section.record_old_value(peer, &record, &view);
+                section.record_old_value(pass.peer, &record, &view);
                 let request = PeerRequest {
-                    id: self.request_id,
+                    id: pass.merge_id,
                     epoch: section.epoch,
                     kind: PeerRequestKind::Merge,
                 };
@@ -284,7 +271,7 @@ impl AntiEntropy {
                 count += 1;
             }
         }
-        self.pass.iter_mut().for_each(|it| it.add_merges(count));
+        pass.add_merges(count);
         count
     }
 }

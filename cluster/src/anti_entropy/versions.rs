@@ -41,6 +41,12 @@ pub trait Versions {
         false
     }
 
+    /// Returns true if this node leads the token's slot, and puts off its plain writes. Needed only on the
+    /// requesting side.
+    fn is_reserved(&self, _token: Token) -> bool {
+        false
+    }
+
     /// Returns how much tombstone garbage collection would free. Needed only on the requesting
     /// side.
     fn garbage(&self) -> GarbageStats {

@@ -222,6 +222,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "a group is in doubt",
     "a receipt answers a group",
     "a slot is reserved",
+    "comparisons overlap",
     "a shared batch commits",
     "a shared batch skips a command",
     "a shared group is in doubt",

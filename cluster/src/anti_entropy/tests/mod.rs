@@ -1,5 +1,6 @@
 //! Tests in which anti-entropy must converge nodes with different data.
 
+mod distant;
 mod streams;
 
 use std::assert_matches;
@@ -634,7 +635,7 @@ fn caught_up_records_split_no_missing_range() {
     let first_summary = |newer_than| {
         let peer = Peer { node: NodeId(2), newer_than, ..Peer::default() };
         let mut pass = Pass::new(0, &section, &peer, 1, Instant::ZERO, CONFIG.request_timeout);
-        pass.next_request(Instant::ZERO, &local).unwrap().summary
+        pass.next_request(Instant::ZERO, 1, &local).unwrap().summary
     };
     let recent = first_summary(version(5).timestamp);
     assert_matches!(recent, Summary::Versions(known) if known.len() == 1_000);

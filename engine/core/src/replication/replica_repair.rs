@@ -7,16 +7,23 @@ use gridkv_cluster::anti_entropy::{
     self, AntiEntropy, AntiEntropyOutput, GarbageStats, PeerProgress, RepairProgress, Stalled,
     Stats, TokenRange,
 };
+use gridkv_cluster::leader::slots::Slots;
+use gridkv_cluster::quorum::Coordinator;
 use gridkv_cluster::wire::anti_entropy::first_token;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
+use super::slots::SlotRequest;
 use super::traces::{SpanOutcome, SpanPart};
 use super::{Replication, ReplicationOutput, peer_shard};
 use crate::shard::{Shard, Shards};
 
 /// Gives anti-entropy read access to the versions in this core's shards.
-pub(super) struct ShardVersions<'a>(pub(super) &'a Shards);
+struct ShardVersions<'a> {
+    shards: &'a Shards,
+    slots: &'a Slots<SlotRequest>,
+    coordinator: &'a Coordinator,
+}
 
 impl anti_entropy::Versions for ShardVersions<'_> {
     fn scan_versions(
@@ -25,30 +32,34 @@ impl anti_entropy::Versions for ShardVersions<'_> {
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Result<Option<Token>, Stalled> {
-        let shard = ShardRange::owner(range.first, self.0.layout().shard_count);
-        let shard = self.0.iter().find(|it| it.index() == shard.0);
+        let shard = ShardRange::owner(range.first, self.shards.layout().shard_count);
+        let shard = self.shards.iter().find(|it| it.index() == shard.0);
         shard.expect("the compared shard is on this core").scan_versions(range, budget, visit)
     }
 
     fn is_damaged(&self) -> bool {
-        self.0.iter().any(Shard::is_corrupt)
+        self.shards.iter().any(Shard::is_corrupt)
     }
 
     fn is_disk_full(&self) -> bool {
-        self.0.iter().any(Shard::is_disk_full)
+        self.shards.iter().any(Shard::is_disk_full)
     }
 
     fn lacks_space(&self) -> bool {
-        self.0.iter().any(|shard| shard.lack_of_space().is_some())
+        self.shards.iter().any(|shard| shard.lack_of_space().is_some())
     }
 
     fn has_backlog(&self) -> bool {
-        self.0.iter().any(Shard::is_backlog_full)
+        self.shards.iter().any(Shard::is_backlog_full)
+    }
+
+    fn is_reserved(&self, token: Token) -> bool {
+        self.coordinator.view().is_some_and(|view| self.slots.status(view, token).is_reserved)
     }
 
     fn garbage(&self) -> GarbageStats {
         let mut garbage = GarbageStats::default();
-        for shard in self.0.iter() {
+        for shard in self.shards.iter() {
             let stats = shard.stats();
             garbage.key_count += stats.key_count + stats.hidden_count;
             garbage.tombstone_count += stats.tombstone_count;
@@ -84,7 +95,9 @@ impl Replication {
         if let ReplyKind::StoredWatermark { mark } = reply.kind {
             self.watermarks.on_stored_watermark(from, reply.id, mark);
         } else if AntiEntropy::owns_request(reply.id) {
-            self.anti_entropy.on_reply(now, &ShardVersions(shards), from, reply, record);
+            let versions =
+                ShardVersions { shards, slots: &self.slots, coordinator: &self.coordinator };
+            self.anti_entropy.on_reply(now, &versions, from, reply, record);
         } else {
             self.traces.end(
                 now.at,
@@ -98,7 +111,8 @@ impl Replication {
     /// Starts the anti-entropy comparisons that are due and advances the others. Returns true if
     /// there was any work.
     pub(super) fn advance_anti_entropy(&mut self, now: Now, shards: &mut Shards) -> bool {
-        self.anti_entropy.advance(now, &ShardVersions(shards));
+        let versions = ShardVersions { shards, slots: &self.slots, coordinator: &self.coordinator };
+        self.anti_entropy.advance(now, &versions);
         let mut has_work = false;
         while let Some(output) = self.anti_entropy.poll_output() {
             has_work = true;
