@@ -368,7 +368,7 @@ impl<H: Host> SlotDriver<'_, H> {
         match event {
             Event::Runnable => {}
             Event::Tick => {
-                self.work.reservation.take_if(|(_, until)| *until <= self.now.at);
+                self.work.reservation.take_if(|it| it.until <= self.now.at);
                 self.repeat_progress();
                 self.check_transfers(None);
                 self.check_origin_timeouts();

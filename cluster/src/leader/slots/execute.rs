@@ -6,12 +6,24 @@ use super::outbox::Address;
 use super::{Attempt, Current, Effects, Host, Ran, Request, SlotDriver, Step};
 use crate::leader::{Command, CommandOutcome, CommandResult};
 use crate::model::archive::{List, Packed};
-use crate::{Version, probe};
+use crate::{Instant, Version, probe};
 
 /// If the first command has to wait for a record, this many more run only to request theirs.
 const LOOKAHEAD_COUNT: usize = 256;
 /// How long a slot stays reserved, in addition to the round trips.
 const RESERVATION: Duration = Duration::from_millis(50);
+/// A reservation also lasts half as long as it has been held, up to this time. One late renewal would otherwise
+/// undo every attempt of a long transaction on a busy node.
+const GRACE_MAX: Duration = Duration::from_millis(500);
+
+/// Keeps a slot for the next group of one origin.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reservation {
+    pub(super) origin: u64,
+    /// The time of the first group in its series.
+    since: Instant,
+    pub(super) until: Instant,
+}
 
 /// The progress of executing one batch.
 struct Execution {
@@ -194,8 +206,12 @@ impl<H: Host> SlotDriver<'_, H> {
         if !execution.is_blocked {
             // Without a reservation, a busy key would make the closure fail every time.
             probe!(is_reserved, "a slot is reserved");
-            let until = || self.now.at + RESERVATION + self.node.coordinator.round_trip(node) * 4;
-            self.work.reservation = is_reserved.then(|| (origin, until()));
+            self.work.reservation = is_reserved.then(|| {
+                let since = self.work.reservation.map_or(self.now.at, |it| it.since);
+                let grace = (self.now.at.saturating_since(since) / 2).min(GRACE_MAX);
+                let time = RESERVATION + grace + self.node.coordinator.round_trip(node) * 4;
+                Reservation { origin, since, until: self.now.at + time }
+            });
             execution.is_closed |= is_reserved;
         }
     }

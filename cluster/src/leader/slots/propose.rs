@@ -50,7 +50,7 @@ impl<H: Host> SlotDriver<'_, H> {
         {
             return Ok(true);
         }
-        if let Some((origin, _)) = self.work.reservation {
+        if let Some(origin) = self.work.reservation.map(|it| it.origin) {
             let Some(index) = self.work.groups.iter().position(|it| it.origin == origin) else {
                 return Ok(false);
             };

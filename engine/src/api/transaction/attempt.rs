@@ -550,7 +550,8 @@ impl Attempt {
     ) -> Result<Verdict, Error> {
         // If this future is dropped, so is the job, which may have run the call.
         let mut open = self.job.take();
-        self.has_lost_locks |= open.take_if(|it| it.connection().has_ended()).is_some();
+        let ended = open.take_if(|it| it.connection().has_ended());
+        self.has_lost_locks |= ended.is_some_and(|mut it| it.connection().has_expired());
         loop {
             let (mut job, answer) = match open.take() {
                 Some(mut job) => {

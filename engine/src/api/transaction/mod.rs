@@ -38,9 +38,6 @@ const YIELD_COUNT_MAX: usize = 1_024;
 /// below `linearizable` do not wait, and can find a key expired that the transaction then renews. Any use
 /// of a keyspace creates it, even if the transaction fails.
 ///
-/// In a cluster, the locks do not fully exclude plain writes of a key without a hash tag. A transaction that takes seconds
-/// can start over for as long as those go on. Give such a key a tag, or write it at `linearizable`.
-///
 /// # Errors
 ///
 /// Those of the same method of a `Handle`, [`Error::WrongTag`] in a cluster, and

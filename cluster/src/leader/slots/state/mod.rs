@@ -259,7 +259,7 @@ pub(super) struct SlotRequests<R: Request> {
     /// A committed ballot of which the replicas have not been notified.
     pub(super) committed: Option<Ballot>,
     /// The only origin whose commands may run, and until when.
-    pub(super) reservation: Option<(u64, Instant)>,
+    pub(super) reservation: Option<super::execute::Reservation>,
     /// True if deletions that find nothing must write tombstones in the next batch.
     pub(super) needs_tombstones: bool,
     pub(super) has_lost_election: bool,

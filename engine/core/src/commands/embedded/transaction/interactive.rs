@@ -10,7 +10,7 @@
 //! cannot deadlock with them.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -100,11 +100,18 @@ impl From<Duration> for Patience {
     }
 }
 
+/// What the caller knows about its job.
+struct Status {
+    /// See [`Connection::home`].
+    home: AtomicU64,
+    has_expired: AtomicBool,
+}
+
 /// The caller's end of an interactive job. Dropping it ends the job without an effect, unless a commit
 /// has been sent.
 pub struct Connection {
     requests: mpsc::Sender<Request>,
-    home: Arc<AtomicU64>,
+    status: Arc<Status>,
     /// Completes when the job has ended.
     pub verdict: JobResult<Verdict>,
 }
@@ -126,20 +133,19 @@ impl Connection {
         (plan.is_interactive, plan.defers_expiries) = (true, patience.defers_expiries);
         plan.has_all_keys = false;
         let ((sender, requests), (answer, receiver)) = (mpsc::channel(), oneshot::async_channel());
-        let home = Arc::new(AtomicU64::new(token.0));
+        let status = Arc::new(Status { home: token.0.into(), has_expired: false.into() });
         let mut state = Interactive {
             log,
             current: Some((action, answer)),
             requests,
-            home: Arc::clone(&home),
+            status: Arc::clone(&status),
             patience,
             result_bytes: 0,
-            has_expired: false,
         };
         let tag_key = placement.is_replicated.then(|| header.key.clone());
         let work = move |view: &mut View| in_scope(view, tag_key.as_deref(), |it| state.run(it));
         let (job, verdict) = retryable_with_key(header, token, work, ReplicationHooks::default());
-        (job, Self { requests: sender, home, verdict }, receiver)
+        (job, Self { requests: sender, status, verdict }, receiver)
     }
 
     /// Passes further calls without results to the job, and then an action. The receiver gets the answer to
@@ -154,13 +160,19 @@ impl Connection {
     /// Returns true if the job is known to have ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        Arc::strong_count(&self.home) == 1
+        Arc::strong_count(&self.status) == 1
+    }
+
+    /// Returns true if the job has stopped waiting for its caller. It can also end with a conflict or an error.
+    #[must_use]
+    pub fn has_expired(&self) -> bool {
+        self.status.has_expired.load(Ordering::SeqCst)
     }
 
     /// Returns a token of the core on which the job waits. See [`Core::wake_tasks`](crate::machine::Core::wake_tasks).
     #[must_use]
     pub fn home(&self) -> Token {
-        Token(self.home.load(Ordering::Relaxed))
+        Token(self.status.home.load(Ordering::Relaxed))
     }
 }
 
@@ -170,19 +182,18 @@ struct Interactive {
     /// The action that follows the log, until it has been answered.
     current: Option<(Action, oneshot::Sender<Answer>)>,
     requests: mpsc::Receiver<Request>,
-    home: Arc<AtomicU64>,
+    status: Arc<Status>,
     patience: Patience,
     result_bytes: usize,
-    has_expired: bool,
 }
 
 impl Interactive {
     fn run(&mut self, view: &mut View) -> Result<Verdict> {
-        if self.has_expired {
+        if self.status.has_expired.load(Ordering::SeqCst) {
             return Ok(Verdict::Expired);
         }
         let Some(home) = view.task_home() else { return Err(view.suspend()) };
-        self.home.store(home.0, Ordering::Relaxed);
+        self.status.home.store(home.0, Ordering::Relaxed);
         atomically(view, |view| self.serve(view))
     }
 
@@ -206,7 +217,7 @@ impl Interactive {
             }
             replayed_count = self.log.len();
             let Some(Request { deferred, action, answer }) = self.next_request(view)? else {
-                self.has_expired = true;
+                self.status.has_expired.store(true, Ordering::SeqCst);
                 return Ok(Ending::Undo(Verdict::Expired));
             };
             self.log.extend(deferred);
