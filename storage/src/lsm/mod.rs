@@ -43,6 +43,7 @@ mod admission;
 mod ledger;
 mod loads;
 mod range_scan;
+mod reclaim;
 mod record;
 mod recovery;
 mod replication;

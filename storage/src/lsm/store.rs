@@ -16,7 +16,7 @@ use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
 use super::scan::{ScanPage, ScannedRecord};
 use super::threads::{
-    CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
+    CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_BYTES,
     ReadRequest,
 };
 use super::{
@@ -103,7 +103,7 @@ impl Records for LsmStorage {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN)
+        self.check_and_merge(token, mutation, now, self.usage.free_bytes_min)
     }
 
     fn repair(
@@ -113,14 +113,17 @@ impl Records for LsmStorage {
         now: WallTime,
         reserve: Reserve,
     ) -> Result<Applied, Error> {
-        let is_committed = reserve == Reserve::Committed;
-        let bytes_min = if is_committed { DELETION_FREE_BYTES_MIN } else { REPAIR_FREE_BYTES_MIN };
+        let bytes_min = match reserve {
+            Reserve::Committed => DELETION_FREE_BYTES_MIN,
+            Reserve::Repair => self.usage.free_bytes_min - REPAIR_BYTES,
+            Reserve::Fetched | Reserve::Recovery => FREE_BYTES_MIN - REPAIR_BYTES,
+        };
         self.check_and_merge(token, mutation, now, bytes_min)
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         self.load_batch(mutations, now)?;
-        self.check_batch(mutations, FREE_BYTES_MIN)
+        self.check_batch(mutations, self.usage.free_bytes_min)
     }
 
     fn admit_consumer(
@@ -150,7 +153,7 @@ impl Records for LsmStorage {
         self.load_batch(mutations, now)?;
         self.reserve_batch(
             mutations,
-            if is_consumer { CONSUMER_FREE_BYTES_MIN } else { FREE_BYTES_MIN },
+            if is_consumer { CONSUMER_FREE_BYTES_MIN } else { self.usage.free_bytes_min },
         )
     }
 
@@ -324,7 +327,7 @@ impl Log for LsmStorage {
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
-            full_count: u64::from(self.usage.free_bytes < FREE_BYTES_MIN),
+            full_count: u64::from(self.usage.free_bytes < self.usage.free_bytes_min),
             ..self.log_counters
         })
     }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   core  --- Job --------->  writer, one per store: writes batches in order, and syncs them
+//!                              '--> reclaimer, while the disk is full
 //!         --- ReadRequest ->  readers, a pool per node: read records, and blocks for scans
 //!         <-- Completion ---  followed by a wakeup of the core
 //! ```
@@ -14,7 +15,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,7 @@ use gridkv_cluster::Token;
 
 use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
+use super::reclaim::Reclaimer;
 use super::record::StoredRecord;
 use super::recovery::files::{DirectoryWatch, JournalWatch, has_missing_files};
 use super::trees::{DiskUsage, Trees};
@@ -34,19 +36,15 @@ use crate::disk::WakeupSender;
 /// Number of reader threads shared by all stores of a node.
 const READER_COUNT: usize = 8;
 /// The disk counts as full with less free space than this, because fjall does not survive a failed
-/// write.
+/// write. A large store needs [more](Trees::free_bytes_min).
 pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
 /// Repairs and consumers may use parts of the space that other writes leave.
-pub(super) const REPAIR_FREE_BYTES_MIN: u64 = FREE_BYTES_MIN / 2;
+pub(super) const REPAIR_BYTES: u64 = FREE_BYTES_MIN / 2;
 pub(super) const CONSUMER_FREE_BYTES_MIN: u64 = FREE_BYTES_MIN / 4;
 /// With less free space than this, deletions are also rejected.
 pub(super) const DELETION_FREE_BYTES_MIN: u64 = 4 << 20;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between attempts to reclaim space on a full disk.
-const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
-/// Minimum free space required for such an attempt.
-const FLUSH_BYTES_MIN: u64 = 64 << 20;
 /// Minimum interval between searches for missing files, which take at most this share of the time.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FILE_CHECK_DIVISOR: u32 = 100;
@@ -177,8 +175,7 @@ impl Writer {
             written: LogPosition::default(),
             sync_deadline: None,
             space_check: None,
-            reclaimed_through: None,
-            reclaimed_at: None,
+            reclaimer: Reclaimer::default(),
             file_check_at: Instant::now() + FILE_CHECK_INTERVAL,
             suspects_missing_files: false,
             has_missing_files: Arc::clone(&has_missing_files),
@@ -219,10 +216,7 @@ struct WriterState {
     sync_deadline: Option<Instant>,
     /// The time of the last free space check, and its result.
     space_check: Option<(Instant, DiskUsage)>,
-    /// The write position and the time at which space was last reclaimed. The deletions of an earlier run may still
-    /// await that.
-    reclaimed_through: Option<LogPosition>,
-    reclaimed_at: Option<Instant>,
+    reclaimer: Reclaimer,
     /// The time of the next search for missing files, and the result of the last.
     file_check_at: Instant,
     suspects_missing_files: bool,
@@ -242,9 +236,16 @@ impl WriterState {
                 return self.fail(error.into());
             }
             self.check_files();
+            let has_reclaimed = self.reclaimer.poll_finished();
+            if has_reclaimed {
+                // The next report has the new free space.
+                self.space_check = None;
+            }
             let result = match job {
                 Ok(job) => catch_panic(|| self.execute(job)),
-                Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() => Ok(()),
+                Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() && !has_reclaimed => {
+                    Ok(())
+                }
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.close() {
@@ -290,6 +291,7 @@ impl WriterState {
     }
 
     fn close(&mut self) -> fjall::Result<()> {
+        self.reclaimer.stop();
         self.ledger.restore_file();
         self.ledger.close(&self.trees)?;
         // Once the memtables are flushed, no journal is needed.
@@ -301,6 +303,7 @@ impl WriterState {
         match job {
             Job::Write { mut batch, replaced, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
+                let guard = self.trees.lock_writes();
                 replaced.iter().try_for_each(|it| it.save(&self.trees))?;
                 let (mode, kind) = match sync {
                     SyncPolicy::Now => (PersistMode::SyncData, WriteKind::DurableJob),
@@ -310,6 +313,7 @@ impl WriterState {
                 };
                 self.ledger.link(&self.trees, &mut batch);
                 batch.durability(Some(mode)).commit()?;
+                drop(guard);
                 if sync == SyncPolicy::Now {
                     self.ledger.on_synced()?;
                 }
@@ -326,6 +330,7 @@ impl WriterState {
                 Ok(())
             }
             Job::Clear { intent } => {
+                self.reclaimer.stop();
                 intent.durability(Some(PersistMode::SyncData)).commit()?;
                 self.trees.clear()
             }
@@ -348,32 +353,13 @@ impl WriterState {
         let usage = match self.space_check {
             Some((at, usage)) if now - at < SPACE_CHECK_INTERVAL => usage,
             _ => {
-                self.reclaim_if_low();
-                self.space_check.insert((Instant::now(), self.trees.usage())).1
+                let usage = self.trees.usage();
+                self.reclaimer.start_if_due(&self.trees, usage, self.written);
+                self.space_check.insert((Instant::now(), usage)).1
             }
         };
         let through = self.written;
         self.replies.send(Completion::Written { through, kind, usage, nanos });
-    }
-
-    /// Reclaims the space of recent deletions if the disk is full.
-    fn reclaim_if_low(&mut self) {
-        /// The stores of a process would otherwise each count on the same free space.
-        static RECLAIMING: Mutex<()> = Mutex::new(());
-        let free_bytes = self.trees.free_bytes();
-        // Reclaiming first flushes the memtables, and fjall does not survive a failed write.
-        let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
-        let is_due = self.reclaimed_through != Some(self.written)
-            && self.reclaimed_at.is_none_or(|at| at.elapsed() >= RECLAIM_INTERVAL);
-        if !is_due || !(needed_bytes..FREE_BYTES_MIN).contains(&free_bytes) {
-            return;
-        }
-        let _guard = RECLAIMING.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = catch_panic(|| self.trees.reclaim(|| self.trees.free_bytes())) {
-            tracing::warn!(%error, "cannot reclaim the space of deleted records");
-        }
-        self.reclaimed_through = Some(self.written);
-        self.reclaimed_at = Some(Instant::now());
     }
 }
 

@@ -1,6 +1,7 @@
 //! The fjall database of one store. Any operation on it may block on the disk.
 
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -15,8 +16,6 @@ use crate::backend::HeadKey;
 
 /// Maximum time to wait for the memtables to be flushed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
-/// Each compaction empties a quarter of the value files that are worth it.
-const RECLAIM_PASS_COUNT_MAX: usize = 8;
 /// Bits per key in the Bloom filters.
 const FILTER_BITS: f32 = 10.0;
 
@@ -32,12 +31,15 @@ pub(super) struct Trees {
     pub(super) undo: Keyspace,
     /// The store's state, under a single key, and the keys of the [ledger](super::ledger).
     pub(super) state: Keyspace,
+    write_lock: Arc<Mutex<()>>,
 }
 
 /// The disk space of a store, as a thread that may block has measured it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DiskUsage {
     pub(super) free_bytes: u64,
+    /// With less free space, the disk counts as full.
+    pub(super) free_bytes_min: u64,
     pub(super) used_bytes: u64,
     pub(super) table_count: u64,
 }
@@ -63,7 +65,22 @@ impl Trees {
         let heads = database.keyspace("heads", options)?;
         let state = database.keyspace("state", options)?;
         let undo = database.keyspace("undo", options)?;
-        Ok(Self { database, records, values, expiries, names, heads, undo, state })
+        Ok(Self {
+            database,
+            records,
+            values,
+            expiries,
+            names,
+            heads,
+            undo,
+            state,
+            write_lock: Arc::default(),
+        })
+    }
+
+    /// Keeps other threads from writing. [Reclaiming](super::reclaim) inserts entries again, and must not undo a batch.
+    pub(super) fn lock_writes(&self) -> MutexGuard<'_, ()> {
+        self.write_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the store's state. Returns `None` for a new store.
@@ -103,6 +120,7 @@ impl Trees {
     pub(super) fn usage(&self) -> DiskUsage {
         DiskUsage {
             free_bytes: self.free_bytes(),
+            free_bytes_min: self.free_bytes_min(),
             used_bytes: self.database.disk_space().unwrap_or(0),
             table_count: (self.records.table_count() + self.values.table_count()) as u64,
         }
@@ -119,28 +137,6 @@ impl Trees {
         self.flush()
     }
 
-    /// Reclaims the space of deleted records, in each tree whose compaction fits into the free
-    /// space. Without new writes, fjall would keep its journals and the files of deleted values.
-    pub(super) fn reclaim(&self, free_bytes: impl Fn() -> u64) -> fjall::Result<()> {
-        for pass in 0..RECLAIM_PASS_COUNT_MAX {
-            self.flush()?;
-            let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
-            let garbage_bytes = self.values.fragmented_blob_bytes();
-            for tree in self.all() {
-                let spare_bytes = free_bytes();
-                if live_bytes < spare_bytes / 4 || compaction_bytes(tree) < spare_bytes / 4 * 3 {
-                    tree.major_compact()?;
-                }
-            }
-            // The first compaction only detects which values are dead.
-            if pass > 0 && self.values.fragmented_blob_bytes() >= garbage_bytes {
-                break;
-            }
-        }
-        // This removes the journals, and the tables that the last compactions have replaced.
-        self.flush()
-    }
-
     pub(super) const fn all(&self) -> [&Keyspace; 7] {
         let Self { records, values, expiries, names, heads, undo, state, .. } = self;
         [records, values, expiries, names, heads, undo, state]
@@ -148,6 +144,7 @@ impl Trees {
 
     /// Flushes the memtables to disk. Stops waiting, without an error, after [`FLUSH_TIME_MAX`].
     pub(super) fn flush(&self) -> fjall::Result<()> {
+        let guard = self.lock_writes();
         // fjall keeps what the last batch deleted for readers of the preceding snapshot, until
         // further writes follow.
         if let Some(state) = self.state.get(STATE_KEY)? {
@@ -158,6 +155,7 @@ impl Trees {
         // Compaction does not run without a new write, so delete a key that is too short to belong
         // to a record.
         self.values.remove(STATE_KEY)?;
+        drop(guard);
         for tree in self.all() {
             tree.rotate_memtable()?;
         }
@@ -194,18 +192,4 @@ impl Trees {
         }
         Ok(Some(stored))
     }
-}
-
-/// Returns an upper bound on the bytes that a major compaction writes: the tables, and the live
-/// values of a quarter of the files that have dead ones. Other value files stay as they are.
-fn compaction_bytes(tree: &Keyspace) -> u64 {
-    let version = tree.tree.current_version();
-    let table_bytes = tree.disk_space().saturating_sub(version.blob_files.on_disk_size());
-    let files = version.blob_files.iter().filter(|it| version.gc_stats().contains_key(&it.id()));
-    let mut sizes: Vec<_> = files.map(|it| it.path().metadata().map_or(0, |it| it.len())).collect();
-    sizes.sort_unstable();
-    let live_bytes = sizes.iter().sum::<u64>().saturating_sub(tree.fragmented_blob_bytes());
-    // fjall rewrites a file only if a quarter of it is dead.
-    let quarter_bytes = sizes.iter().rev().take(sizes.len() / 4).sum::<u64>() / 4 * 3;
-    table_bytes + live_bytes.min(quarter_bytes)
 }
