@@ -163,6 +163,11 @@ impl ScanCommand {
         self.kind == ScanKind::ClusterScan
     }
 
+    /// Returns true if the request scans to the end, so that its driver may read ahead.
+    pub const fn is_exhaustive(&self) -> bool {
+        matches!(self.kind, ScanKind::Keys(_))
+    }
+
     /// Returns the next step, or `None` if the reply is complete. `first_in_scope` returns the
     /// first token in the connection's scope at or after a given token.
     pub fn poll_step(

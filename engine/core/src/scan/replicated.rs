@@ -65,7 +65,7 @@ pub fn pending_keys<'r>(
 /// Divides the budget of a scan call into steps over the replica's own index.
 ///
 /// A step that finds only pages and tombstones is free, because the caller would need another round
-/// trip to get past them. The limits on such steps keep the call well within its timeout.
+/// trip to get past them. A time limit keeps the call well within its timeout.
 #[derive(Debug)]
 pub struct CallBudget {
     /// In index slots.
@@ -76,7 +76,7 @@ pub struct CallBudget {
 impl CallBudget {
     const STEP_SLOTS_MAX: usize = 2_048;
     const FREE_STEP_COUNT_MAX: usize = 32;
-    const FREE_TIME_MAX: Duration = Duration::from_millis(100);
+    const TIME_MAX: Duration = Duration::from_millis(100);
 
     /// Creates a budget of `slot_count` index slots.
     pub const fn new(slot_count: usize) -> Self {
@@ -90,9 +90,9 @@ impl CallBudget {
 
     /// Records a step that has found `key_count` keys, and ended `elapsed` after the call began.
     pub fn on_step(&mut self, key_count: usize, elapsed: Duration) {
-        let may_be_free =
-            self.free_step_count < Self::FREE_STEP_COUNT_MAX && elapsed < Self::FREE_TIME_MAX;
-        if key_count == 0 && may_be_free {
+        if elapsed >= Self::TIME_MAX {
+            self.remaining = 0;
+        } else if key_count == 0 && self.free_step_count < Self::FREE_STEP_COUNT_MAX {
             self.free_step_count += 1;
         } else {
             self.remaining = self.remaining.saturating_sub(Self::STEP_SLOTS_MAX);
@@ -391,10 +391,11 @@ mod tests {
     }
 
     #[test]
-    fn free_steps_are_bounded_by_count_and_time() {
+    fn steps_are_bounded_by_count_and_time() {
         assert_eq!(steps(0, |_| (0, 0)), [0; 0]);
         assert_eq!(steps(256, |_| (0, 0)), [256; 33]);
         assert_eq!(steps(256, |_| (0, 60)), [256; 2]);
+        assert_eq!(steps(50_000, |_| (1, 60)), [2_048; 2]);
     }
 
     #[test]

@@ -21,8 +21,13 @@ use crate::api::handle::Handle;
 use crate::api::scan::step_at;
 use crate::peers::redis_view::slot_map::SlotScope;
 use crate::peers::scan as replicated;
+use crate::runtime::executor::yield_now;
 use crate::server::commands::reply::ReplyExt as _;
 use crate::server::commands::{Result, TaskCall};
+
+/// The index slots of one step of a scan over a whole cluster. Each step takes a round trip, and its reads wait
+/// for the writes of their slots.
+const REPLICATED_STEP_SLOTS: usize = 16_384;
 
 /// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].
 pub(crate) async fn list_keys(call: TaskCall) -> Result {
@@ -31,14 +36,23 @@ pub(crate) async fn list_keys(call: TaskCall) -> Result {
     let (database, scope) =
         (call.client.database, slots(&call, slot_scope(&call).filter(|_| !scan.ignores_scope())));
     let next_in_scope = |from| scope.as_ref().map_or(Some(from), |it| it.seek(from));
+    // The keys that the replicas have returned and no step has matched yet, and the token after them.
+    let (mut fetched, mut resume_at) = (Vec::new().into_iter(), None);
     while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
         let value_type = scan.type_filter();
         let ((mut keys, next), undecided) = if handle.is_replicated() {
-            let (mut keys, next) =
-                replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
-            keys.retain(|key| database.contains(key) && pattern.matches(key));
-            ((Vec::new(), next), keys)
+            if fetched.len() == 0 {
+                let budget = if scan.is_exhaustive() { REPLICATED_STEP_SLOTS } else { budget };
+                let step = replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
+                (fetched, resume_at) = (step.0.into_iter(), step.1);
+            } else {
+                yield_now().await;
+            }
+            let count = if scan.is_exhaustive() { STEP_INDEX_SLOTS } else { usize::MAX };
+            let keys = fetched.by_ref().take(count);
+            let keys = keys.filter(|key| database.contains(key) && pattern.matches(key)).collect();
+            ((Vec::new(), if fetched.len() == 0 { resume_at } else { Some(from) }), keys)
         } else {
             // A step stays within one shard, and the scope of a port consists of whole shards.
             let step = move |shards: &mut Shards| {
@@ -104,11 +118,13 @@ impl<'a> DatabaseScan<'a> {
         let Some(from) = from.filter(|it| *it <= self.last) else { return Ok(None) };
         let (handle, database, budget) =
             (&self.call.handle, self.call.client.database, self.budget);
-        self.budget = STEP_INDEX_SLOTS.min(4 * budget);
+        self.budget = REPLICATED_STEP_SLOTS.min(4 * budget);
         let mut keys;
         (keys, self.next) = if handle.is_replicated() {
-            replicated::step_by_token(handle, from, STEP_INDEX_SLOTS, self.slots).await?
+            replicated::step_by_token(handle, from, budget.max(STEP_INDEX_SLOTS), self.slots)
+                .await?
         } else {
+            let budget = budget.min(STEP_INDEX_SLOTS);
             let step =
                 move |it: &mut Shards| by_database(it, (database, None), from, budget, |_| true);
             step_at(handle, from, step).await?.0
@@ -250,9 +266,11 @@ pub(super) async fn delete_keys(call: &TaskCall) -> Result {
     let partly = |error| Error::Partly(Box::new(error));
     let mut step = scan.step().await?;
     while let Some(keys) = step {
-        let batch = call.handle.batch();
-        keys.iter().for_each(|key| _ = batch.delete(key));
-        batch.run().await.check().map_err(partly)?;
+        for keys in keys.chunks(STEP_INDEX_SLOTS) {
+            let batch = call.handle.batch();
+            keys.iter().for_each(|key| _ = batch.delete(key));
+            batch.run().await.check().map_err(partly)?;
+        }
         step = scan.step().await.map_err(partly)?;
     }
     Ok(())
