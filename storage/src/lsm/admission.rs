@@ -1,13 +1,61 @@
 //! Decides whether the disk and the write buffers have space for a write.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
 use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Mutation, Token, WallTime};
 
 use super::loads::LoadKey;
-use super::threads::DELETION_FREE_BYTES_MIN;
+use super::threads::{CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN};
 use super::{LsmStorage, RESIDENT_BYTES_MAX, RESIDENT_DIVISOR};
 use crate::backend::{Error, Reservation};
 use crate::memory::check_size;
+
+/// Up to this many bytes of writes are accepted before the writer has measured the free space again.
+const UNMEASURED_BYTES_MAX: u64 = 1 << 20;
+
+/// What the stores of a process share if they are on the same file system.
+#[derive(Default)]
+pub(super) struct Volume {
+    /// The sum of their [claims](Claim).
+    claimed_bytes: AtomicU64,
+    /// Held by the store that is reclaiming. Each would otherwise count on the same free space.
+    pub(super) reclaiming: Mutex<()>,
+}
+
+impl Volume {
+    pub(super) fn of(device: u64) -> Arc<Self> {
+        static VOLUMES: Mutex<BTreeMap<u64, Arc<Volume>>> = Mutex::new(BTreeMap::new());
+        Arc::clone(
+            VOLUMES.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_default(),
+        )
+    }
+
+    pub(super) fn claimed_bytes(&self) -> u64 {
+        self.claimed_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// Free space that a flush or a compaction is going to use, and that new values must therefore leave.
+pub(super) struct Claim {
+    volume: Arc<Volume>,
+    bytes: u64,
+}
+
+impl Claim {
+    pub(super) fn new(volume: &Arc<Volume>, bytes: u64) -> Self {
+        volume.claimed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Self { volume: Arc::clone(volume), bytes }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.volume.claimed_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
 
 /// Returns the disk space for a value. It is written to the journal and to a table, and may be compacted.
 pub(super) const fn value_bytes(value: &[u8]) -> usize {
@@ -78,6 +126,16 @@ impl LsmStorage {
             // A sync makes the writer recheck the free space.
             self.must_sync = true;
             return Err(Error::DiskFull);
+        }
+        // The measurement lacks the writes that wait for the writer, and every shard may have as many.
+        let dirty_bytes = self.resident.dirty_bytes();
+        let unmeasured_bytes = 2 * dirty_bytes * u64::from(self.range.shard_count());
+        if dirty_bytes > UNMEASURED_BYTES_MAX
+            && free_bytes_min >= CONSUMER_FREE_BYTES_MIN
+            && self.usage.free_bytes < free_bytes_min.saturating_add(unmeasured_bytes)
+            && !self.has_failed
+        {
+            return Err(Error::Busy(self.loads.wait_for_space()));
         }
         self.check_writable()
     }

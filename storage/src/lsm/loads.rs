@@ -185,7 +185,7 @@ impl Loads {
             Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. } => {
                 self.request_count -= 1;
             }
-            Completion::Written { .. } | Completion::Failed(_) => {}
+            Completion::Written { .. } | Completion::Measured(_) | Completion::Failed(_) => {}
         }
     }
 }

@@ -12,6 +12,7 @@
 //! | `record` | the encoding of keys and values in the trees |
 //! | `resident` | records that must stay in memory |
 //! | `ledger` | detecting lost batches |
+//! | `reclaim` | freeing space on a full disk |
 //! | `recovery` | opening and verifying the trees, and continuing after a loss |
 //! | `loads` | tickets and the operations that they wait for |
 //! | `range_scan` | scans in key order |
@@ -546,6 +547,7 @@ impl LsmStorage {
                 }
                 self.on_written(through);
             }
+            Completion::Measured(usage) => self.usage = usage,
             Completion::Read { token, key, result } => self.on_read(token, &key, result),
             Completion::Cached { ticket, result } => {
                 let result = result.map_err(|error| self.report_read_error(&error));

@@ -6,13 +6,16 @@
 //! their values again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, TryLockError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Keyspace, Slice};
 
+use super::admission::Claim;
+use super::recovery::files::list_journals;
 use super::threads::{FREE_BYTES_MIN, REPAIR_BYTES, catch_panic};
 use super::trees::{DiskUsage, Trees};
 use crate::backend::LogPosition;
@@ -23,6 +26,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 const FLUSH_BYTES_MIN: u64 = 64 << 20;
 /// Each compaction empties a quarter of the value files that are worth it.
 const RECLAIM_PASS_COUNT_MAX: usize = 8;
+/// A little more than the size at which fjall ends a journal.
+const JOURNAL_BYTES: u64 = 64 << 20;
+const PADDING_BYTES: u16 = 32 << 10;
 /// The size of a value's header in its file, without the key.
 const HEADER_BYTES: u64 = 38;
 /// fjall's type of an entry that points to a value file.
@@ -54,7 +60,10 @@ struct Attempt {
 impl Reclaimer {
     /// Starts an attempt if the disk is full, and the writes up to `written` may have deleted something.
     pub(super) fn start_if_due(&mut self, trees: &Trees, usage: DiskUsage, written: LogPosition) {
-        if usage.free_bytes >= usage.free_bytes_min
+        if self.running.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.join();
+        }
+        if !usage.is_full()
             || self.running.is_some()
             || self.reclaimed_through == Some(written)
             || self.paused_until.is_some_and(|at| Instant::now() < at)
@@ -67,15 +76,6 @@ impl Reclaimer {
             Ok(thread) => (self.running, self.reclaimed_through) = (Some(thread), Some(written)),
             Err(error) => tracing::warn!(%error, "cannot reclaim the space of deleted records"),
         }
-    }
-
-    /// Returns true once after each attempt.
-    pub(super) fn poll_finished(&mut self) -> bool {
-        let has_finished = self.running.as_ref().is_some_and(JoinHandle::is_finished);
-        if has_finished {
-            self.join();
-        }
-        has_finished
     }
 
     /// Ends the attempt in progress after its current compaction.
@@ -102,11 +102,9 @@ impl Drop for Reclaimer {
 }
 
 fn attempt(trees: &Trees, is_stopping: &AtomicBool) -> Attempt {
-    /// The stores of a process would otherwise each count on the same free space.
-    static RECLAIMING: Mutex<()> = Mutex::new(());
     let is_stopping = || is_stopping.load(Ordering::Relaxed);
     let _guard = loop {
-        match RECLAIMING.try_lock() {
+        match trees.volume.reclaiming.try_lock() {
             Ok(guard) => break guard,
             Err(TryLockError::Poisoned(error)) => break error.into_inner(),
             Err(_) if is_stopping() => {
@@ -115,16 +113,22 @@ fn attempt(trees: &Trees, is_stopping: &AtomicBool) -> Attempt {
             Err(_) => thread::sleep(Duration::from_millis(10)),
         }
     };
-    let (started_at, free_bytes) =
-        (Instant::now(), || if is_stopping() { 0 } else { trees.free_bytes() });
-    let is_full = || free_bytes() < trees.free_bytes_min();
+    let (started_at, is_full) = (Instant::now(), || !is_stopping() && trees.usage().is_full());
+    let free_bytes = || {
+        let unclaimed = trees.free_bytes().saturating_sub(trees.volume.claimed_bytes());
+        if is_stopping() { 0 } else { unclaimed }
+    };
     let has_more = catch_panic(|| {
         // Reclaiming first flushes the memtables, and fjall does not survive a failed write.
-        if !is_full() || free_bytes() < FLUSH_BYTES_MIN + 2 * trees.database.write_buffer_size() {
+        let needed_bytes = FLUSH_BYTES_MIN + 2 * trees.database.write_buffer_size();
+        if !is_full() || trees.free_bytes() < needed_bytes {
             return Ok(true);
         }
         trees.reclaim(free_bytes)?;
-        let has_moved = is_full() && !is_stopping() && trees.move_values(free_bytes())?;
+        if is_full() && free_bytes() > 2 * JOURNAL_BYTES {
+            trees.end_journal()?;
+        }
+        let has_moved = is_full() && trees.move_values(free_bytes())?;
         if has_moved {
             trees.reclaim(free_bytes)?;
         }
@@ -139,7 +143,7 @@ fn attempt(trees: &Trees, is_stopping: &AtomicBool) -> Attempt {
 
 impl Trees {
     /// Returns the free space that ordinary writes must leave, so that any deletions can be reclaimed.
-    pub(super) fn free_bytes_min(&self) -> u64 {
+    pub(super) fn reserve_bytes(&self) -> u64 {
         FREE_BYTES_MIN.max(reclaim_bytes(&self.values) + REPAIR_BYTES)
     }
 
@@ -152,7 +156,9 @@ impl Trees {
             let garbage_bytes = self.values.fragmented_blob_bytes();
             for tree in self.all() {
                 let spare_bytes = free_bytes();
-                if live_bytes < spare_bytes / 4 || compaction_bytes(tree)? < spare_bytes / 4 * 3 {
+                let bytes = compaction_bytes(tree)?;
+                if live_bytes < spare_bytes / 4 || bytes < spare_bytes / 4 * 3 {
+                    let _claim = Claim::new(&self.volume, bytes.min(spare_bytes / 4 * 3));
                     tree.major_compact()?;
                 }
             }
@@ -161,8 +167,28 @@ impl Trees {
                 break;
             }
         }
-        // This removes the journals, and the tables that the last compactions have replaced.
+        // This removes the earlier journals, and the tables that the last compactions have replaced.
         self.flush()
+    }
+
+    /// Frees the current journal, unless it is short. fjall starts another only once it has [`JOURNAL_BYTES`], so it
+    /// is filled with deletions of a key that does not exist.
+    fn end_journal(&self) -> fjall::Result<()> {
+        let directory = self.records.path().ancestors().nth(2).unwrap_or(std::path::Path::new(""));
+        let [journal] = &list_journals(directory)?[..] else { return Ok(()) };
+        // The file is sparse.
+        let used_bytes = journal.metadata()?.blocks() * 512;
+        if used_bytes < JOURNAL_BYTES / 8 {
+            return Ok(());
+        }
+        let key = Slice::from(vec![0; PADDING_BYTES.into()]);
+        let padding_bytes = JOURNAL_BYTES.saturating_sub(used_bytes);
+        for _ in 0..padding_bytes / u64::from(PADDING_BYTES) {
+            let _guard = self.lock_writes();
+            self.undo.remove(key.clone())?;
+        }
+        // The first flush starts the next journal, and the second removes this one.
+        self.flush().and_then(|()| self.flush())
     }
 
     /// Inserts the values of the most wasteful files again, so that the next [`Trees::reclaim`] removes those.
@@ -349,6 +375,25 @@ mod tests {
                 assert_eq!(trees.values.get(number.to_be_bytes()).unwrap(), expected);
             }
         }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn long_journal_is_freed() {
+        let (directory, trees) = trees(20, 100);
+        let journal_bytes = || -> u64 {
+            let journals = list_journals(directory.path()).unwrap();
+            journals.iter().map(|it| it.metadata().map_or(0, |it| it.blocks() * 512)).sum()
+        };
+        assert!(journal_bytes() > 20 * FILE_BYTES);
+        trees.end_journal().unwrap();
+        // fjall removes the file after the flush has ended.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while journal_bytes() > FILE_BYTES {
+            assert!(Instant::now() < deadline, "the journal remains");
+            trees.flush().unwrap();
+        }
+        assert!(trees.undo.is_empty().unwrap());
     }
 
     #[test]

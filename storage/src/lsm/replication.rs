@@ -7,7 +7,7 @@ use gridkv_cluster::{Mutation, Token, TokenKey, Version};
 use super::LsmStorage;
 use super::admission::value_bytes;
 use super::scan::ScannedRecord;
-use super::threads::{CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN};
+use super::threads::DELETION_FREE_BYTES_MIN;
 use crate::backend::{Accepted, Error, HeadKey, RESERVED_HEAD_BYTES_MAX, Record, Replicable, Step};
 use crate::memory::check_size;
 
@@ -63,7 +63,8 @@ impl Replicable for LsmStorage {
     fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
         check_size(&Mutation::new(b"", head, Version::ZERO))?;
         let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
-        let bytes_min = if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN };
+        let bytes_min =
+            if is_small { DELETION_FREE_BYTES_MIN } else { self.usage.consumer_bytes_min() };
         self.check_space(bytes_min.max(value_bytes(head.unwrap_or_default()) as u64))?;
         self.pending.heads.insert(key, head.map(fjall::Slice::from));
         self.append();

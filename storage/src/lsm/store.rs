@@ -15,10 +15,7 @@ use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
 use super::scan::{ScanPage, ScannedRecord};
-use super::threads::{
-    CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_BYTES,
-    ReadRequest,
-};
+use super::threads::{DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_BYTES, ReadRequest};
 use super::{
     LsmStorage, PendingBatch, RECORD_CACHE_DIVISOR, RESIDENT_BYTES_MAX, SHORT_VALUE_BYTES_MAX,
     Sample, cache_entry,
@@ -103,7 +100,7 @@ impl Records for LsmStorage {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.check_and_merge(token, mutation, now, self.usage.free_bytes_min)
+        self.check_and_merge(token, mutation, now, self.usage.free_bytes_min())
     }
 
     fn repair(
@@ -115,15 +112,17 @@ impl Records for LsmStorage {
     ) -> Result<Applied, Error> {
         let bytes_min = match reserve {
             Reserve::Committed => DELETION_FREE_BYTES_MIN,
-            Reserve::Repair => self.usage.free_bytes_min - REPAIR_BYTES,
-            Reserve::Fetched | Reserve::Recovery => FREE_BYTES_MIN - REPAIR_BYTES,
+            Reserve::Repair => self.usage.free_bytes_min() - REPAIR_BYTES,
+            Reserve::Fetched | Reserve::Recovery => {
+                FREE_BYTES_MIN - REPAIR_BYTES + self.usage.claimed_bytes
+            }
         };
         self.check_and_merge(token, mutation, now, bytes_min)
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         self.load_batch(mutations, now)?;
-        self.check_batch(mutations, self.usage.free_bytes_min)
+        self.check_batch(mutations, self.usage.free_bytes_min())
     }
 
     fn admit_consumer(
@@ -132,7 +131,7 @@ impl Records for LsmStorage {
         now: WallTime,
     ) -> Result<(), Error> {
         self.load_batch(mutations, now)?;
-        self.check_batch(mutations, CONSUMER_FREE_BYTES_MIN)
+        self.check_batch(mutations, self.usage.consumer_bytes_min())
     }
 
     fn admit_move(
@@ -153,7 +152,7 @@ impl Records for LsmStorage {
         self.load_batch(mutations, now)?;
         self.reserve_batch(
             mutations,
-            if is_consumer { CONSUMER_FREE_BYTES_MIN } else { self.usage.free_bytes_min },
+            if is_consumer { self.usage.consumer_bytes_min() } else { self.usage.free_bytes_min() },
         )
     }
 
@@ -327,7 +326,7 @@ impl Log for LsmStorage {
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
-            full_count: u64::from(self.usage.free_bytes < self.usage.free_bytes_min),
+            full_count: u64::from(self.usage.is_full()),
             ..self.log_counters
         })
     }

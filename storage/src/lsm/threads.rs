@@ -23,6 +23,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use fjall::{OwnedWriteBatch, PersistMode};
 use gridkv_cluster::Token;
 
+use super::admission::Claim;
 use super::ledger::Ledger;
 use super::range_scan::{Listing, Query};
 use super::reclaim::Reclaimer;
@@ -36,15 +37,17 @@ use crate::disk::WakeupSender;
 /// Number of reader threads shared by all stores of a node.
 const READER_COUNT: usize = 8;
 /// The disk counts as full with less free space than this, because fjall does not survive a failed
-/// write. A large store needs [more](Trees::free_bytes_min).
+/// write. A large store needs [more](Trees::reserve_bytes).
 pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
 /// Repairs and consumers may use parts of the space that other writes leave.
 pub(super) const REPAIR_BYTES: u64 = FREE_BYTES_MIN / 2;
 pub(super) const CONSUMER_FREE_BYTES_MIN: u64 = FREE_BYTES_MIN / 4;
 /// With less free space than this, deletions are also rejected.
 pub(super) const DELETION_FREE_BYTES_MIN: u64 = 4 << 20;
-/// Interval between checks of the free disk space.
+/// Interval between measurements of the files.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// An idle store is woken for a change of the free space by this much.
+const REPORTED_CHANGE_BYTES_MIN: u64 = 32 << 20;
 /// Minimum interval between searches for missing files, which take at most this share of the time.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FILE_CHECK_DIVISOR: u32 = 100;
@@ -126,6 +129,8 @@ pub(super) enum WriteKind {
 pub(super) enum Completion {
     /// A job or a timed sync has completed.
     Written { through: LogPosition, kind: WriteKind, usage: DiskUsage, nanos: u64 },
+    /// The free space has changed without a write of this store.
+    Measured(DiskUsage),
     /// The reply to [`ReadRequest::Record`].
     Read { token: Token, key: Box<[u8]>, result: fjall::Result<Option<StoredRecord>> },
     /// The reply to [`ReadRequest::Blocks`].
@@ -169,12 +174,14 @@ impl Writer {
         let state = WriterState {
             directory: DirectoryWatch::new(&trees)?,
             journals,
+            usage: trees.usage(),
+            memtables: Claim::new(&trees.volume, 0),
             trees,
             ledger,
             replies,
             written: LogPosition::default(),
             sync_deadline: None,
-            space_check: None,
+            space_check_at: Instant::now(),
             reclaimer: Reclaimer::default(),
             file_check_at: Instant::now() + FILE_CHECK_INTERVAL,
             suspects_missing_files: false,
@@ -214,8 +221,11 @@ struct WriterState {
     written: LogPosition,
     /// Deadline by which `written` must be durable; `None` if it already is.
     sync_deadline: Option<Instant>,
-    /// The time of the last free space check, and its result.
-    space_check: Option<(Instant, DiskUsage)>,
+    /// What the store has last been told, and the time of the next measurement of the files.
+    usage: DiskUsage,
+    space_check_at: Instant,
+    /// The space for the next flush.
+    memtables: Claim,
     reclaimer: Reclaimer,
     /// The time of the next search for missing files, and the result of the last.
     file_check_at: Instant,
@@ -228,24 +238,18 @@ struct WriterState {
 impl WriterState {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
-            let sync_deadline = self.sync_deadline.filter(|at| *at <= self.file_check_at);
-            let job = jobs.recv_deadline(sync_deadline.unwrap_or(self.file_check_at));
+            let check_at = self.file_check_at.min(self.space_check_at);
+            let sync_deadline = self.sync_deadline.filter(|at| *at <= check_at);
+            let job = jobs.recv_deadline(sync_deadline.unwrap_or(check_at));
             if let Err(error) = self.directory.check() {
                 // The journal is still open, so its writes can be made durable where it is now.
                 let _ = catch_panic(|| self.trees.database.persist(PersistMode::SyncData));
                 return self.fail(error.into());
             }
             self.check_files();
-            let has_reclaimed = self.reclaimer.poll_finished();
-            if has_reclaimed {
-                // The next report has the new free space.
-                self.space_check = None;
-            }
             let result = match job {
                 Ok(job) => catch_panic(|| self.execute(job)),
-                Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() && !has_reclaimed => {
-                    Ok(())
-                }
+                Err(RecvTimeoutError::Timeout) if sync_deadline.is_none() => Ok(()),
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.close() {
@@ -257,7 +261,7 @@ impl WriterState {
                     return;
                 }
             };
-            if let Err(error) = result {
+            if let Err(error) = result.and_then(|()| catch_panic(|| self.check_space())) {
                 return self.fail(error);
             }
         }
@@ -326,6 +330,7 @@ impl WriterState {
                 self.report_written(kind, started_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
+                    self.memtables = Claim::new(&self.trees.volume, 0);
                 }
                 Ok(())
             }
@@ -350,16 +355,31 @@ impl WriterState {
     fn report_written(&mut self, kind: WriteKind, started_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
-        let usage = match self.space_check {
-            Some((at, usage)) if now - at < SPACE_CHECK_INTERVAL => usage,
-            _ => {
-                let usage = self.trees.usage();
-                self.reclaimer.start_if_due(&self.trees, usage, self.written);
-                self.space_check.insert((Instant::now(), usage)).1
-            }
-        };
+        self.memtables = Claim::new(&self.trees.volume, self.trees.database.write_buffer_size());
+        self.usage.claimed_bytes = self.trees.volume.claimed_bytes();
+        self.usage.free_bytes = self.trees.free_bytes();
         let through = self.written;
-        self.replies.send(Completion::Written { through, kind, usage, nanos });
+        self.replies.send(Completion::Written { through, kind, usage: self.usage, nanos });
+    }
+
+    /// Measures the files if that is due, and reclaims space on a full disk.
+    #[expect(clippy::unnecessary_wraps, reason = "fjall may panic, which becomes an error")]
+    fn check_space(&mut self) -> fjall::Result<()> {
+        if Instant::now() < self.space_check_at {
+            return Ok(());
+        }
+        self.memtables = Claim::new(&self.trees.volume, self.trees.database.write_buffer_size());
+        let (usage, told) = (self.trees.usage(), self.usage);
+        self.reclaimer.start_if_due(&self.trees, usage, self.written);
+        if usage.is_full() != told.is_full()
+            || (usage.used_bytes, usage.table_count) != (told.used_bytes, told.table_count)
+            || usage.free_bytes.abs_diff(told.free_bytes) >= REPORTED_CHANGE_BYTES_MIN
+        {
+            self.usage = usage;
+            self.replies.send(Completion::Measured(usage));
+        }
+        self.space_check_at = Instant::now() + SPACE_CHECK_INTERVAL;
+        Ok(())
     }
 }
 

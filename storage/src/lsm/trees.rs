@@ -1,5 +1,6 @@
 //! The fjall database of one store. Any operation on it may block on the disk.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,7 +12,9 @@ use fjall::{
 };
 use gridkv_cluster::Slot;
 
+use super::admission::Volume;
 use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
+use super::threads::CONSUMER_FREE_BYTES_MIN;
 use crate::backend::HeadKey;
 
 /// Maximum time to wait for the memtables to be flushed.
@@ -31,6 +34,7 @@ pub(super) struct Trees {
     pub(super) undo: Keyspace,
     /// The store's state, under a single key, and the keys of the [ledger](super::ledger).
     pub(super) state: Keyspace,
+    pub(super) volume: Arc<Volume>,
     write_lock: Arc<Mutex<()>>,
 }
 
@@ -38,10 +42,27 @@ pub(super) struct Trees {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DiskUsage {
     pub(super) free_bytes: u64,
-    /// With less free space, the disk counts as full.
-    pub(super) free_bytes_min: u64,
+    /// The part of the free space that has been [claimed](super::admission::Claim).
+    pub(super) claimed_bytes: u64,
+    /// See [`Trees::reserve_bytes`].
+    pub(super) reserve_bytes: u64,
     pub(super) used_bytes: u64,
     pub(super) table_count: u64,
+}
+
+impl DiskUsage {
+    /// Returns the free space below which the disk counts as full.
+    pub(super) const fn free_bytes_min(self) -> u64 {
+        self.reserve_bytes + self.claimed_bytes
+    }
+
+    pub(super) const fn consumer_bytes_min(self) -> u64 {
+        CONSUMER_FREE_BYTES_MIN + self.claimed_bytes
+    }
+
+    pub(super) const fn is_full(self) -> bool {
+        self.free_bytes < self.free_bytes_min()
+    }
 }
 
 impl Trees {
@@ -74,6 +95,7 @@ impl Trees {
             heads,
             undo,
             state,
+            volume: Volume::of(directory.metadata()?.dev()),
             write_lock: Arc::default(),
         })
     }
@@ -120,7 +142,8 @@ impl Trees {
     pub(super) fn usage(&self) -> DiskUsage {
         DiskUsage {
             free_bytes: self.free_bytes(),
-            free_bytes_min: self.free_bytes_min(),
+            claimed_bytes: self.volume.claimed_bytes(),
+            reserve_bytes: self.reserve_bytes(),
             used_bytes: self.database.disk_space().unwrap_or(0),
             table_count: (self.records.table_count() + self.values.table_count()) as u64,
         }

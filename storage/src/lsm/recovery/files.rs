@@ -47,7 +47,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-pub(super) fn list_journals(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(in crate::lsm) fn list_journals(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = list(directory)?;
     paths.retain(|path| path.extension().is_some_and(|it| it == "jnl"));
     Ok(paths)
