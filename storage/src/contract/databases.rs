@@ -29,7 +29,7 @@ pub(super) fn step<T>(
     result
 }
 
-pub(super) fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts> {
+pub(super) fn count(replica: &mut ReplicaStore<()>) -> Vec<Counts> {
     loop {
         if let Some(all) = replica.count_by_database(ShardRange::WHOLE) {
             let counts = |it: Stats| {
@@ -37,7 +37,7 @@ pub(super) fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts
             };
             return all.map(counts).into();
         }
-        step(replica, |it| it.count_databases(ShardRange::WHOLE, now));
+        step(replica, |it| it.count_databases(ShardRange::WHOLE));
     }
 }
 
@@ -70,12 +70,18 @@ pub(super) fn counts_follow_all_changes(open: Open<'_>) {
             now = now + Duration::from_millis(rng.u64(..2));
             match rng.u16(..400) {
                 0 => replica.databases().reset(replica.store()),
-                1..8 => step(&mut replica, |it| it.count_databases(ShardRange::WHOLE, now)),
+                1..8 => step(&mut replica, |it| it.count_databases(ShardRange::WHOLE)),
                 8..12 => _ = replica.store_mut().collect_expired(100, now),
                 _ => {}
             }
             if number % 1_000 == 0 {
-                count(&mut replica, now);
+                let counts = count(&mut replica);
+                replica.databases().reset(replica.store());
+                assert_eq!(
+                    count(&mut replica),
+                    counts,
+                    "a new count includes the expired keys too"
+                );
                 model.retain(|_, it| it.is_some_and(|at| at.is_none_or(|at| at > now)));
                 wait_until_durable(replica.store_mut());
                 (0..100).for_each(|_| _ = replica.store_mut().collect_expired(1_000, now));
@@ -92,7 +98,7 @@ pub(super) fn counts_follow_all_changes(open: Open<'_>) {
                         bytes,
                     );
                 }
-                assert_eq!(count(&mut replica, now), expected);
+                assert_eq!(count(&mut replica), expected);
             }
         }
     }

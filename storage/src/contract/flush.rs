@@ -102,7 +102,7 @@ impl Trial {
         {
             return;
         }
-        count(&mut self.replica, self.now);
+        count(&mut self.replica);
         wait_until_durable(self.replica.store_mut());
         (0..100).for_each(|_| _ = self.replica.store_mut().collect_expired(1_000, self.now));
         let mut expected = [0; Database::COUNT];

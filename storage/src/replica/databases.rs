@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - A counter includes exactly the stored values that it [covers](Counter::covers).
+//! - A counter includes exactly the stored values that it [covers](Counter::covers), even expired ones.
 //! - It knows the covered keys of database 0 that share its slot, because a store may report the
 //!   removal of a key only by its token. These include flushed keys until they are reclaimed.
 
@@ -23,12 +23,10 @@ use crate::backend::{Entry, Lookup, Stats, Step, Storage, StoreEvent};
 /// The number of index slots that one step of a scan examines.
 const STEP_INDEX_SLOTS: usize = 1_024;
 
-type Expiry = Option<WallTime>;
-
 /// What is counted of one key.
 #[derive(Clone, Copy)]
 pub(super) struct Stored {
-    pub(super) expires_at: Expiry,
+    pub(super) expires_at: Option<WallTime>,
     pub(super) payload_bytes: u64,
 }
 
@@ -52,26 +50,21 @@ struct Counter {
     foreign: BTreeSet<Token>,
     /// The first token that remains to be scanned.
     next: Option<Token>,
-    /// The times of the scan, each with the first token that it applies to.
-    times: Vec<(Token, WallTime)>,
 }
 
 impl Counter {
     fn new(database: Database, slot: Slot, is_empty: bool) -> Self {
-        let ((stats, foreign, times), next) =
-            (Default::default(), (!is_empty).then(|| slot.first()));
-        Self { database, slot, stats, foreign, next, times }
+        let next = (!is_empty).then(|| slot.first());
+        Self { database, slot, stats: Stats::default(), foreign: BTreeSet::new(), next }
     }
 
     fn reset(&mut self) {
         *self = Self::new(self.database, self.slot, false);
     }
 
-    /// Returns false if the scan has yet to reach a value, or would have skipped it as expired.
-    fn covers(&self, token: Token, expires_at: Expiry) -> bool {
-        let scanned_at = || self.times[..self.times.partition_point(|it| it.0 <= token)].last();
+    /// Returns false if the scan has yet to reach a value.
+    fn covers(&self, token: Token) -> bool {
         self.next.is_none_or(|next| token < next)
-            && expires_at.is_none_or(|at| scanned_at().is_none_or(|it| at > it.1))
     }
 
     fn add(&mut self, token: Token, key: &[u8], stored: Stored) {
@@ -83,7 +76,7 @@ impl Counter {
     }
 
     fn remove(&mut self, token: Token, stored: Stored) {
-        if self.covers(token, stored.expires_at) && !self.foreign.remove(&token) {
+        if self.covers(token) && !self.foreign.remove(&token) {
             subtract(&mut self.stats, &stored.stats());
         }
     }
@@ -147,11 +140,11 @@ impl Databases {
     }
 
     /// Returns the two databases to which a stored value may belong. They are equal if it has been counted.
-    pub(super) fn candidates(&self, token: Token, expires_at: Expiry) -> [Database; 2] {
+    pub(super) fn candidates(&self, token: Token) -> [Database; 2] {
         let candidates = |counter: &mut Counter| {
             if counter.foreign.contains(&token) {
                 [Database::ZERO; 2]
-            } else if counter.covers(token, expires_at) {
+            } else if counter.covers(token) {
                 [counter.database; 2]
             } else {
                 [Database::ZERO, counter.database]
@@ -224,7 +217,7 @@ impl Databases {
         for (token, key) in keys {
             removed.remove(&token);
             self.with_counter(token, |counter| match (stored(store, token, key), was_known) {
-                (Some(Some(new)), true) if counter.covers(token, new.expires_at) => {
+                (Some(Some(new)), true) if counter.covers(token) => {
                     counter.add(token, key, new);
                 }
                 (Some(_), true) => {}
@@ -261,17 +254,12 @@ impl Databases {
     }
 
     /// Runs a step of the scan of a store with this `range`, if any remains.
-    pub(super) fn scan(
-        &self,
-        store: &mut dyn Storage,
-        range: ShardRange,
-        now: WallTime,
-    ) -> Step<()> {
+    pub(super) fn scan(&self, store: &mut dyn Storage, range: ShardRange) -> Step<()> {
         let pending = |it: &Counter| it.next.filter(|next| range.contains(*next));
         let Some(from) = self.counters.borrow().iter().find_map(pending) else {
             return Step::Done(());
         };
-        let step = store.scan(from, STEP_INDEX_SLOTS, now, &mut |entry| {
+        let step = store.scan(from, STEP_INDEX_SLOTS, WallTime::EPOCH, &mut |entry| {
             if entry.token.slot() == from.slot() {
                 let Entry { token, key, expires_at, payload_bytes, .. } = entry;
                 let stored = Stored { expires_at, payload_bytes };
@@ -281,9 +269,6 @@ impl Databases {
         match step {
             Step::Loading(ticket) => return Step::Loading(ticket),
             Step::Done(next) => self.with_counter(from, |counter| {
-                if counter.times.last().is_none_or(|it| it.1 != now) {
-                    counter.times.push((from, now));
-                }
                 counter.next = next.filter(|it| it.slot() == counter.slot);
             }),
         };

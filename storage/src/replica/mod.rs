@@ -194,9 +194,9 @@ impl<S> ReplicaStore<S> {
 
     /// Does a bounded part of the scan that [`ReplicaStore::count_by_database`] needs, given the store's
     /// range. Panics while the store [is reclaiming](ReplicaStore::is_reclaiming).
-    pub fn count_databases(&mut self, range: ShardRange, now: WallTime) -> Step<()> {
+    pub fn count_databases(&mut self, range: ShardRange) -> Step<()> {
         assert!(!self.is_reclaiming(), "the counters must know the flushed keys of database 0");
-        self.consumers.databases.scan(&mut *self.store, range, now)
+        self.consumers.databases.scan(&mut *self.store, range)
     }
 
     /// Sets the durability for all subsequent messages.

@@ -64,7 +64,7 @@ impl Store {
                 self.reclaim_flushed().map(|()| None)
             };
         }
-        match self.shard.replica.count_databases(self.shard.range, self.shard.now) {
+        match self.shard.replica.count_databases(self.shard.range) {
             Step::Done(()) => Ok(self.shard.database_counts()),
             Step::Loading(ticket) => Err(self.missing.need_ticket(ticket, Wait::Disk)),
         }

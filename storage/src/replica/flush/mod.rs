@@ -80,7 +80,7 @@ impl Flushes {
         let verdicts = match (key, self.written.borrow_mut().remove(&token)) {
             (Some(key), _) => [is_flushed(Database::of(key)); 2],
             (None, Some(replaced)) => [replaced.is_some(); 2],
-            (None, None) => databases.candidates(token, expires_at).map(is_flushed),
+            (None, None) => databases.candidates(token).map(is_flushed),
         };
         match verdicts {
             [true, true] => {
