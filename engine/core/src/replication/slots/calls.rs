@@ -322,6 +322,10 @@ impl SlotRequest {
             let mut grant = Grant::default();
             grant.exempt();
             let step = remote.task.step(view, &mut grant);
+            if matches!(step, Step::Starved) {
+                // It has answered every call so far, so the next one has a timeout of its own.
+                self.task_count = 1;
+            }
             let is_idle = matches!(step, Step::Starved) && !remote.task.has_served_caller();
             remote.idle_count = if is_idle { remote.idle_count.saturating_add(1) } else { 0 };
             match step {

@@ -98,6 +98,23 @@ fn lapsed_reservation_keeps_unchanged_reads() {
     assert_eq!(answer.unwrap().0, value("2"));
 }
 
+/// Each write changes the version that the job has read, but not the value.
+#[test]
+fn job_outlasts_its_timeout_after_restarts() {
+    let mut trio = Trio::new();
+    let tag = trio.tag(ORDERS[0]);
+    let connection = trio.open_transaction(&tag);
+    for _ in 0..4 {
+        trio.run(Level::Linearizable, &[format!("INCRBY {tag}a 0")]);
+        trio.advance(800);
+        assert_eq!(std::mem::take(&mut trio.replies), ":1\r\n");
+        assert!(trio.complete(connection.send(Log::new(), get(&format!("{tag}b")))).is_ok());
+    }
+    (0..600).for_each(|_| trio.advance(10));
+    let answer = trio.complete(connection.send(Log::new(), get(&format!("{tag}b"))));
+    assert_eq!(answer.unwrap().0, value("1"));
+}
+
 /// A new leader has missed the write of one key.
 #[test]
 fn new_leader_validates_before_it_answers() {
