@@ -242,7 +242,9 @@ impl Handle {
                  the node's log, then restart it"
             ));
         }
-        if let Some(waited) = cores.iter().filter_map(|core| core.disk_hang).max() {
+        // An idle store has no unfinished operation.
+        let probe = self.cluster().and_then(|it| it.disk_hang(self.node()));
+        if let Some(waited) = cores.iter().filter_map(|core| core.disk_hang).chain(probe).max() {
             let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
             reasons.push(format!("the disk has not responded for {waited}"));
         }

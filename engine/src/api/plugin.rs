@@ -81,6 +81,9 @@ pub(crate) trait Cluster: Send + Sync {
     /// Returns the problems of the other members, and their consequences.
     fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>>;
 
+    /// Returns how long this node's disk has not answered a probe, if it counts as hung.
+    fn disk_hang(&self, node: &Node) -> Option<std::time::Duration>;
+
     /// Returns the options that were changed for all members, and override their configuration.
     fn shared_options(&self, node: &Node) -> Vec<(&'static str, String)>;
 

@@ -68,6 +68,8 @@ struct PendingCall {
     reply_to: oneshot::Sender<CallReply>,
     /// The link on which the reply must arrive.
     link: LinkId,
+    /// True if its reply may be long. It then stays pending even if nobody waits for it.
+    is_bulk: bool,
 }
 
 /// The calls in flight.
@@ -77,6 +79,20 @@ pub(crate) struct Calls {
     last_id: u64,
     /// Number of incoming calls being served.
     incoming_count: usize,
+}
+
+impl Calls {
+    /// Returns true if `node` has yet to deliver a long reply for which nobody waits any more.
+    fn is_lagging(&self, node: NodeId) -> bool {
+        self.pending.values().any(|it| it.node == node && it.is_bulk && it.reply_to.is_closed())
+    }
+}
+
+const fn is_bulk(call: &Call) -> bool {
+    matches!(
+        call,
+        Call::Scan { .. } | Call::Export { .. } | Call::Range { .. } | Call::ReverseRange { .. }
+    )
 }
 
 /// Returns the number of calls in flight from which `call` is rejected. Clients can start any number of
@@ -111,6 +127,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
                 patience,
                 reply_to: sender,
                 link,
+                is_bulk: is_bulk(&call),
             };
             control.calls.pending.insert(id, pending);
             context.links.send_frame(link, Kind::Call, call.encode(id));
@@ -242,7 +259,7 @@ impl Control {
             let link = context
                 .links
                 .get_mut(call.link)
-                .filter(|it| it.is_open() && !call.reply_to.is_closed());
+                .filter(|it| it.is_open() && (call.is_bulk || !call.reply_to.is_closed()));
             if let Some(bytes) = link.as_ref().and_then(|it| it.position_in_frame())
                 && std::mem::replace(&mut call.received_bytes, bytes) != bytes
             {
@@ -520,16 +537,20 @@ pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo, scope: FlushScope) {
 }
 
 /// Calls `nodes` concurrently. `on_reply` gets each reply, and returns true once it has enough.
-/// Suspected and unreachable nodes are called only if the others do not suffice. Nodes that time out are skipped.
+/// Suspected and unreachable nodes are called only if the others do not suffice. So is, for a long reply, one that
+/// still owes an earlier one, because they would pile up on its link. Nodes that time out are skipped.
 pub(super) async fn gather(
     handle: &Handle,
     nodes: Vec<NodeId>,
     call: &Call,
     mut on_reply: impl FnMut(NodeId, CallReply) -> bool,
 ) -> Result<(), Error> {
+    let is_bulk = is_bulk(call);
     let partition = move |host: &mut PeerHost| -> (Vec<_>, Vec<_>) {
         let is_responsive = |node| host.replication().is_none_or(|it| it.is_responsive(node));
-        nodes.into_iter().partition(|node| is_responsive(*node))
+        let is_lagging =
+            |node| is_bulk && host.control().is_some_and(|it| it.calls.is_lagging(node));
+        nodes.into_iter().partition(|node| is_responsive(*node) && !is_lagging(*node))
     };
     let groups = handle.caller().on_core(CONTROL_CORE, partition).await?;
     let mut has_enough = false;

@@ -23,6 +23,7 @@ use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::user_lease::{self, Contact};
 use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_core::shard::HANG_THRESHOLD;
 use gridkv_storage::directory::{KeptFiles, MEMBER_CATALOG, TOPOLOGY};
 
 use super::calls::{await_retry, call};
@@ -162,13 +163,23 @@ impl Node {
 }
 
 /// Makes the users durable. A thread does that, because a sync takes milliseconds.
-pub(crate) async fn persist(handle: &Handle) -> io::Result<()> {
+async fn persist(handle: &Handle) -> io::Result<()> {
     if handle.node().catalog().is_durable() {
         return Ok(());
     }
     let node = Arc::clone(handle.node());
     let result = helper_thread::run("gridkv-users", move || node.catalog().write_users()).await?;
     result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))
+}
+
+/// Stores a client's change on this node and on a majority. Returns false if that fails, or if the disk hangs.
+pub(crate) async fn commit(handle: &Handle) -> bool {
+    let time_out = async {
+        sleep(HANG_THRESHOLD).await;
+        false
+    };
+    let is_stored = async { persist(handle).await.is_ok() };
+    is_stored.or(time_out).await && reconcile(handle, Goal::Commit).await
 }
 
 /// Returns true if both nodes have the same entries after the reply to a request with these fields.

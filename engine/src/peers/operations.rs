@@ -68,6 +68,10 @@ impl Cluster for ClusterOps {
         Box::pin(cluster_problems(handle))
     }
 
+    fn disk_hang(&self, node: &Node) -> Option<Duration> {
+        node.reports().disk_hang()
+    }
+
     fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(calls::clear_cluster(handle, None, || true))
     }
@@ -78,7 +82,7 @@ impl Cluster for ClusterOps {
         from: Token,
         budget: usize,
     ) -> BoxFuture<'a, Result<ScanStep<Token>, Error>> {
-        Box::pin(scan::step_by_token(handle, from, budget, None))
+        Box::pin(scan::step_by_token(handle, from, budget, None, |_| true))
     }
 
     fn scan_by_key<'a>(

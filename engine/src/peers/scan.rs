@@ -18,18 +18,21 @@ use crate::api::handle::Handle;
 /// it from retrying forever.
 const ATTEMPT_COUNT_MAX: usize = 16;
 
-/// Runs one scan step starting at `from`. With `scope`, returns only the keys of those slots.
+/// Runs one scan step starting at `from`. With `scope`, returns only the keys of those slots. Keys that are not
+/// wanted are left out, which spares their reads.
 pub(crate) async fn step_by_token(
     handle: &Handle,
     from: Token,
     budget: usize,
     scope: Option<&SlotSet>,
+    is_wanted: impl Fn(&[u8]) -> bool,
 ) -> Result<ScanStep<Token>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let is_in_scope = |token| scope.is_none_or(|slots| slots.contains(token));
     let new_step = |state| ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope);
     let step = run_step(handle, new_step, is_in_scope).await?;
-    let (candidates, next) = step.finish(is_in_scope)?;
+    let (mut candidates, next) = step.finish(is_in_scope)?;
+    candidates.retain(|it| is_wanted(&it.key));
     Ok((filter_existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
 

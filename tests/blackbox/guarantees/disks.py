@@ -48,6 +48,25 @@ def full_disks_can_be_freed(cluster, remedy):
         expect(failed(reply) or exists == remedy.endswith("DEL"), f"EXISTS {key} answered {exists}")
 
 
+@check(nodes=[1], storage=["lsm"])
+def many_shards_leave_room_for_deletions(cluster):
+    """Neither the buffers of many shards nor small requests that rewrite large values use up the disk. After all keys
+    are deleted, writes are accepted again.
+    """
+    (node,) = cluster.create(shards=16, **PATIENT)
+    cluster.mount_image(node, "1200M")
+    cluster.start()
+    keys, value, replies = [], "v" * 100_000, []
+    while not any(map(failed, replies)):
+        keys += (batch := [f"key{len(keys) + i}" for i in range(50)])
+        replies = node.client.pipeline(("SET", key, value) for key in batch)
+    for _ in range(2):
+        replies += node.client.pipeline(("EXPIRE", key, 10_000) for key in keys)
+    expect_none((it for it in replies if failed(it) and not it.startswith("DISKFULL")), "writes failed")
+    expect_none(filter(failed, node.client.pipeline(("DEL", key) for key in keys)), "deletions failed")
+    until(lambda: node.answers("/readyz/writes"), "/readyz/writes to return 200")
+
+
 @check(nodes=[1], storage=["file"])
 def scheduled_snapshots_stop_no_write(cluster):
     """Scheduled snapshots cause no write to be rejected, unless a copy-on-write file system fills up completely: the
@@ -79,6 +98,7 @@ def hung_disk_of_an_idle_member_is_reported(cluster):
         until(lambda: "disk" in str(json.loads(other.http("/status")[1])["reasons"]), f"{other} to report the disk")
         status, text = other.cli("drain", "--wait", "1s")
         expect(status != 0 and "disk" in text, f"{other} was drained: {text}")
+        until(lambda: hung.http("/readyz")[0] == 503, f"{hung} to report its own disk")
         other.client.must("SET", "key", 1)
         until(lambda: hung.metric("wal_pending_seconds"), "the write to wait for the disk")
     until(lambda: other.cli("drain", "--wait", "1s")[0] == 0, "`gridkv drain` to succeed")

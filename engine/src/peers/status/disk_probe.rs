@@ -46,6 +46,11 @@ impl DiskProbe {
         }
     }
 
+    /// Returns the age of the probe that is unfinished, if any.
+    pub(crate) fn pending_for(&self) -> Option<Duration> {
+        if let State::Started(at) = *self.state() { Some(at.elapsed()) } else { None }
+    }
+
     fn start(&self, directory: &Path) {
         let mut state = self.state();
         match *state {

@@ -75,6 +75,11 @@ impl Reports {
         fresh.any(|(_, report)| report.lasting_problems().next().is_some())
     }
 
+    /// Returns how long the disk has left the probe for a report unfinished, if it counts as hung.
+    pub(crate) fn disk_hang(&self) -> Option<Duration> {
+        self.disk_probe.pending_for().filter(|it| *it >= HANG_THRESHOLD)
+    }
+
     pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
         let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);

@@ -16,7 +16,7 @@ use gridkv_core::resp::failure::Failure;
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
-use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile, reconcile_while};
+use crate::peers::catalog::{Goal, commit, outlast_leases, reconcile_while};
 use crate::runtime::helper_thread;
 use crate::server::users::{Change, Users};
 
@@ -279,7 +279,7 @@ async fn change_in_cluster(
     node.catalog()
         .update(|catalog| draft_all(catalog).map_err(|it| outcome = Err(it)).unwrap_or_default());
     outcome?;
-    if persist(&call.handle).await.is_ok() && reconcile(&call.handle, Goal::Commit).await {
+    if commit(&call.handle).await {
         if may_revoke {
             outlast_leases(&call.handle).await;
         }

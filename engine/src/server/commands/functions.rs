@@ -22,7 +22,7 @@ use super::acl::confirm_caller;
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::{SystemClock, wall_time};
-use crate::peers::catalog::{Goal, persist, reconcile};
+use crate::peers::catalog::commit;
 use crate::runtime::executor::sleep;
 use crate::runtime::node::Node;
 use crate::server::driver::ServerCore;
@@ -203,9 +203,7 @@ async fn change(call: &TaskCall, request: Request) -> Result<Vec<String>> {
     thread.spawn(run).map_err(|cause| error(format!("cannot start a thread: {cause}")))?;
     let names =
         receiver.await.map_err(|_| Failure::text("UNKNOWN the change was interrupted"))??;
-    if handle.is_replicated()
-        && !(persist(handle).await.is_ok() && reconcile(handle, Goal::Commit).await)
-    {
+    if handle.is_replicated() && !commit(handle).await {
         return Err(Failure::text(
             "UNKNOWN the change is in effect on this node, but a majority has not stored it",
         ));

@@ -12,7 +12,7 @@ use gridkv_storage::Durability;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
-use crate::peers::catalog::{Goal, persist, reconcile};
+use crate::peers::catalog::commit;
 use crate::peers::settings::{self, SHARED_OPTIONS};
 use crate::runtime::helper_thread;
 use crate::server::driver::ServerCore;
@@ -219,7 +219,7 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         settings::record(call.handle.node(), &changes);
         // Otherwise the background task could restore these values after the next `CONFIG SET`.
         settings::wait_until_applied(&call.handle, None).await;
-        if persist(&call.handle).await.is_err() || !reconcile(&call.handle, Goal::Commit).await {
+        if !commit(&call.handle).await {
             return Err(Failure::text(
                 "UNKNOWN the setting is in effect on this node, but a majority has not stored it",
             ));

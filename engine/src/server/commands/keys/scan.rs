@@ -44,14 +44,17 @@ pub(crate) async fn list_keys(call: TaskCall) -> Result {
         let ((mut keys, next), undecided) = if handle.is_replicated() {
             if fetched.len() == 0 {
                 let budget = if scan.is_exhaustive() { REPLICATED_STEP_SLOTS } else { budget };
-                let step = replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
+                let is_wanted = |key: &[u8]| database.contains(key);
+                let step =
+                    replicated::step_by_token(handle, from, budget, scope.as_ref(), is_wanted)
+                        .await?;
                 (fetched, resume_at) = (step.0.into_iter(), step.1);
             } else {
                 yield_now().await;
             }
             let count = if scan.is_exhaustive() { STEP_INDEX_SLOTS } else { usize::MAX };
             let keys = fetched.by_ref().take(count);
-            let keys = keys.filter(|key| database.contains(key) && pattern.matches(key)).collect();
+            let keys = keys.filter(|key| pattern.matches(key)).collect();
             ((Vec::new(), if fetched.len() == 0 { resume_at } else { Some(from) }), keys)
         } else {
             // A step stays within one shard, and the scope of a port consists of whole shards.
@@ -119,17 +122,17 @@ impl<'a> DatabaseScan<'a> {
         let (handle, database, budget) =
             (&self.call.handle, self.call.client.database, self.budget);
         self.budget = REPLICATED_STEP_SLOTS.min(4 * budget);
-        let mut keys;
+        let keys;
         (keys, self.next) = if handle.is_replicated() {
-            replicated::step_by_token(handle, from, budget.max(STEP_INDEX_SLOTS), self.slots)
-                .await?
+            let (budget, is_wanted) =
+                (budget.max(STEP_INDEX_SLOTS), |key: &[u8]| database.contains(key));
+            replicated::step_by_token(handle, from, budget, self.slots, is_wanted).await?
         } else {
             let budget = budget.min(STEP_INDEX_SLOTS);
             let step =
                 move |it: &mut Shards| by_database(it, (database, None), from, budget, |_| true);
             step_at(handle, from, step).await?.0
         };
-        keys.retain(|key| database.contains(key));
         Ok(Some(keys))
     }
 }
