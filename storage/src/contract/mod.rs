@@ -60,6 +60,7 @@ pub fn check(open: Open<'_>) {
     range::check(open);
     replication::check(open);
     rollback::rollback_restores_values_and_versions(open);
+    rollback::rollback_matches_a_model(open);
 }
 
 /// Returns options for a store that covers the entire token space and has no memory limit.

@@ -8,9 +8,10 @@ use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{Mutation, Token, WallTime};
 
 use super::loads::LoadKey;
+use super::record::{RecordMeta, tree_key};
 use super::threads::{CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN};
 use super::{LsmStorage, RESIDENT_BYTES_MAX, RESIDENT_DIVISOR};
-use crate::backend::{Error, Reservation};
+use crate::backend::{Error, Reservation, Tombstones};
 use crate::memory::check_size;
 
 /// Up to this many bytes of writes are accepted before the writer has measured the free space again.
@@ -57,9 +58,12 @@ impl Drop for Claim {
     }
 }
 
-/// Returns the disk space for a value. It is written to the journal and to a table, and may be compacted.
+/// A value is written to the journal and to a table, and may be compacted.
+const VALUE_FACTOR: usize = 3;
+
+/// Returns the disk space for a value.
 pub(super) const fn value_bytes(value: &[u8]) -> usize {
-    3 * value.len()
+    VALUE_FACTOR * value.len()
 }
 
 /// Returns the disk space for the values of a batch, or `None` if it only deletes.
@@ -107,7 +111,23 @@ impl LsmStorage {
         mutations: &[(Token, Mutation<'_>)],
         free_bytes_min: u64,
     ) -> Result<(), Error> {
-        self.check_space(space_for(mutations, free_bytes_min, self.reservations.bytes()))
+        let other_bytes = self.reservations.bytes() + self.copy_space(mutations);
+        self.check_space(space_for(mutations, free_bytes_min, other_bytes))
+    }
+
+    /// Returns the disk space for the long values that a batch overwrites, of which a transaction keeps
+    /// [copies](super::undo). The records must be known.
+    fn copy_space(&self, mutations: &[(Token, Mutation<'_>)]) -> usize {
+        // A replica has no revocable writes.
+        if self.tombstones == Tombstones::Keep || (mutations.len() == 1 && !self.undo.is_active()) {
+            return 0;
+        }
+        let long = mutations.iter().filter(|(_, it)| RecordMeta::from_mutation(it).is_separated());
+        let replaced = long.filter_map(|(token, it)| {
+            let kept = self.undo.kept_len(&tree_key(&self.token_key, *token, it.key));
+            kept.or_else(|| self.known_meta(*token, it.key)??.value_len)
+        });
+        VALUE_FACTOR * replaced.sum::<usize>()
     }
 
     /// Like [`Self::check_batch`], but keeps the space.
@@ -117,7 +137,7 @@ impl LsmStorage {
         free_bytes_min: u64,
     ) -> Result<Reservation, Error> {
         self.check_batch(mutations, free_bytes_min)?;
-        Ok(self.reservations.add(value_space(mutations).unwrap_or(0)))
+        Ok(self.reservations.add(value_space(mutations).unwrap_or(0) + self.copy_space(mutations)))
     }
 
     /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.

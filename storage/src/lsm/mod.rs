@@ -79,7 +79,7 @@ use self::scan::ScannedRecord;
 use self::scanner::Scanner;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
 use self::trees::{DiskUsage, Trees};
-use self::undo::{ReplacedValue, Undo};
+use self::undo::{Saving, Undo};
 use crate::atomic_file::parent_of;
 use crate::backend::{
     Applied, DataLoss, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition,
@@ -192,8 +192,8 @@ struct PendingBatch {
     batch: Box<fjall::OwnedWriteBatch>,
     /// A job that must run before the batch.
     clear_job: Option<Job>,
-    /// The values that the writer must save before the batch.
-    replaced: Vec<ReplacedValue>,
+    /// What the writer must save before the batch.
+    savings: Vec<Saving>,
     /// Kept apart from `batch`, which a clear discards.
     heads: BTreeMap<HeadKey, Option<fjall::Slice>>,
     write_count: u64,
@@ -246,7 +246,7 @@ impl LsmStorage {
             writer: Writer::start(trees.clone(), ledger, replies.clone())?,
             scanner: Scanner::start(trees.clone())?,
             pending: PendingBatch::new(&trees),
-            undo: Undo::open(&trees)?,
+            undo: Undo::open(&trees, &options.token_key)?,
             usage: trees.usage(),
             trees,
             readers,
@@ -317,6 +317,9 @@ impl LsmStorage {
     ) {
         let tree_key = tree_key(&self.token_key, token, key);
         let meta = new.map(RecordMeta::from_mutation);
+        let is_long = meta.is_some_and(|meta| meta.is_separated());
+        let writes_value =
+            new.is_some_and(|it| is_long && self.must_write_value(token, &tree_key, it.version));
         let Trees { records, values, expiries, names, .. } = &self.trees;
         let batch = &mut self.pending.batch;
         let name = meta.and_then(|meta| meta.name_entry());
@@ -330,7 +333,7 @@ impl LsmStorage {
         }
         if let Some(old) = old {
             self.state.totals.subtract(key, &old);
-            if old.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
+            if old.is_separated() && !is_long && self.undo.kept_len(&tree_key).is_none() {
                 batch.remove(values, &tree_key[..]);
             }
             if let Some(at) = old.value_expiry() {
@@ -342,7 +345,7 @@ impl LsmStorage {
             (Some(stored), Some(mutation)) => {
                 self.state.totals.add(key, &RecordMeta::from_mutation(mutation));
                 self.pending.bytes += stored.bytes() as u64;
-                if let Some(value) = &stored.value {
+                if let Some(value) = stored.value.as_ref().filter(|_| writes_value) {
                     batch.insert(values, &tree_key[..], value.clone());
                 }
                 if let Some(at) = meta.and_then(|meta| meta.value_expiry()) {
@@ -508,8 +511,8 @@ impl LsmStorage {
         let usual_bytes = self.cache_bytes_max.max(MEMTABLE_BYTES_USUAL);
         let memtable_bytes_max = share.min(usual_bytes).max(MEMTABLE_BYTES_MIN);
         let through = self.appended;
-        let (batch, replaced) = (pending.batch, pending.replaced);
-        self.writer.send(Job::Write { batch, replaced, through, sync, memtable_bytes_max });
+        let (batch, savings) = (pending.batch, pending.savings);
+        self.writer.send(Job::Write { batch, savings, through, sync, memtable_bytes_max });
     }
 
     /// Blocks until all writes are durable, except for an open batch.
@@ -637,7 +640,7 @@ impl PendingBatch {
         Self {
             batch,
             clear_job: None,
-            replaced: Vec::new(),
+            savings: Vec::new(),
             heads: BTreeMap::new(),
             write_count: 0,
             bytes: 0,

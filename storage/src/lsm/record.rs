@@ -7,6 +7,7 @@
 //!  tree `names`:    key                                 -> empty, or expiry in milliseconds, 8
 //!  tree `heads`:    slot, 2                             -> head
 //!  tree `undo`:     timestamp, 8                        -> the mutation that this write replaced
+//!                   the same | 0                        -> the same, if `values` still has its value
 //!  tree `state`:    a single key                        -> 14 integers of 8 | expiry sum, 16 | 2 of 8
 //! ```
 //!
@@ -234,6 +235,11 @@ impl StoredRecord {
         let (tag, mutation) = self.validated_parts();
         let value = if tag == SEPARATED { Some(&**self.value.as_ref()?) } else { mutation.value };
         Some(Mutation { key, value, ..mutation })
+    }
+
+    /// Like [`StoredRecord::mutation`], with an empty value.
+    pub(super) fn header<'a>(&'a self, key: &'a [u8]) -> Mutation<'a> {
+        Mutation { key, value: Some(&[]), ..self.validated_parts().1 }
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -118,8 +118,13 @@ impl ResidentSet {
         (entry.stored, entry.written_at) = (stored, position);
         let written_bytes = entry.bytes();
         *bytes += written_bytes;
-        self.dirty_bytes += written_bytes;
-        self.dirty.push_back((position, token, written_bytes));
+        self.add_dirty(token, written_bytes, position);
+    }
+
+    /// Counts bytes that the write of a key at `position` adds to the trees.
+    pub(super) fn add_dirty(&mut self, token: Token, bytes: u64, position: LogPosition) {
+        self.dirty_bytes += bytes;
+        self.dirty.push_back((position, token, bytes));
     }
 
     /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is

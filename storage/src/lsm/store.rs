@@ -465,6 +465,7 @@ impl Keyspace for LsmStorage {
         state.totals = Totals::default();
         self.clear_cursor = None;
         self.wiped = version;
+        self.undo.on_cleared();
         state.is_sweeping = false;
         let heads = std::mem::take(&mut self.pending.heads);
         self.pending = PendingBatch { heads, ..PendingBatch::new(&self.trees) };

@@ -678,3 +678,19 @@ fn rollback_restores_a_value_that_was_never_loaded() {
     assert_eq!(value_of(&mut *store, b"long", START), Some(value));
     assert_eq!(store.accepted(token_of(b"long"), b"long").version(), Ok(version(1)));
 }
+
+#[test]
+fn revocable_deletion_copies_no_value() {
+    let (directory, mut store, value) = create_with_long_value();
+    store.set_revocable(Some(crate::backend::Revocable::ALL));
+    delete(&mut *store, b"long", 2);
+    wait_until_durable(&mut *store);
+    drop(store);
+    let trees = || Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap();
+    assert!(trees().undo.iter().all(|it| it.size().unwrap() as usize * 10 < value.len()));
+    let mut store = open(&directory, Tombstones::Drop);
+    store.set_revocable(None);
+    store.close();
+    drop(store);
+    assert!(trees().values.is_empty().unwrap() && trees().undo.is_empty().unwrap());
+}

@@ -30,7 +30,7 @@ use super::reclaim::Reclaimer;
 use super::record::StoredRecord;
 use super::recovery::files::{DirectoryWatch, JournalWatch, has_missing_files};
 use super::trees::{DiskUsage, Trees};
-use super::undo::ReplacedValue;
+use super::undo::Saving;
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -93,7 +93,7 @@ pub(super) enum Job {
     /// exceed `memtable_bytes_max`, they are flushed before the next batch.
     Write {
         batch: Box<OwnedWriteBatch>,
-        replaced: Vec<ReplacedValue>,
+        savings: Vec<Saving>,
         through: LogPosition,
         sync: SyncPolicy,
         memtable_bytes_max: u64,
@@ -305,10 +305,10 @@ impl WriterState {
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {
         match job {
-            Job::Write { mut batch, replaced, through, sync, memtable_bytes_max } => {
+            Job::Write { mut batch, savings, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
                 let guard = self.trees.lock_writes();
-                replaced.iter().try_for_each(|it| it.save(&self.trees))?;
+                savings.iter().try_for_each(|it| it.save(&self.trees))?;
                 let (mode, kind) = match sync {
                     SyncPolicy::Now => (PersistMode::SyncData, WriteKind::DurableJob),
                     SyncPolicy::Within(_) | SyncPolicy::Deferred => {

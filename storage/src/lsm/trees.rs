@@ -19,6 +19,8 @@ use crate::backend::HeadKey;
 
 /// Maximum time to wait for the memtables to be flushed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
+/// The earlier journals of a store are freed once they have this size, which is the least that fjall accepts.
+const JOURNALS_BYTES_MAX: u64 = 64 << 20;
 /// Bits per key in the Bloom filters.
 const FILTER_BITS: f32 = 10.0;
 
@@ -68,8 +70,8 @@ impl DiskUsage {
 impl Trees {
     /// Opens the trees in a directory, creating them if necessary.
     pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
-        let database =
-            Database::builder(directory).cache_size(cache_bytes).worker_threads(2).open()?;
+        let database = Database::builder(directory).cache_size(cache_bytes).worker_threads(2);
+        let database = database.max_journaling_size(JOURNALS_BYTES_MAX).open()?;
         let options = || {
             let bits = BloomConstructionPolicy::BitsPerKey(FILTER_BITS);
             KeyspaceCreateOptions::default()
