@@ -222,6 +222,10 @@ impl<H: Host> SlotDriver<'_, H> {
     fn new_group(&mut self, target: NodeId, commands: &mut Vec<u8>) -> (SentGroup, bool) {
         let remaining =
             self.deadline().expect("a request is waiting").saturating_since(self.now.at);
+        // The leader would put off the plain writes again, and their timeouts would run meanwhile (P4).
+        let Origin { is_reserved, requests, plain_writes, .. } = &self.work.origin;
+        let waits_for_reservation =
+            *is_reserved && !requests.is_empty() && !plain_writes.is_empty();
         let mut group = SentGroup {
             id: self.node.coordinator.allocate_id().0,
             count: 0,
@@ -230,7 +234,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 + remaining
                 + self.node.coordinator.transit_time(self.now.at, target),
             may_write: false,
-            is_sync: self.work.origin.sync_requested_at.is_some(),
+            is_sync: self.work.origin.sync_requested_at.is_some() && !waits_for_reservation,
             is_in_doubt: false,
             target: None,
             was_responsive: true,
@@ -309,6 +313,7 @@ impl<H: Host> SlotDriver<'_, H> {
             repeated.extend(self.host.complete(request, from, result, &mut is_reserved));
         }
         let origin = &mut self.work.origin;
+        origin.is_reserved = is_reserved;
         repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
         if origin.requests.len() < queued_count {
             (origin.progress_at, origin.stalled_since) = (self.now.at, None);

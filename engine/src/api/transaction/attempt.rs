@@ -53,6 +53,8 @@ const LONG_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a later call waits while another attempt has locks. It doubles if the same call times out again, so that
 /// slow calls finish too.
 const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
+/// Beyond this time for each call, a replay has probably waited for locks.
+const REPLAY_TIME_PER_CALL_MAX: Duration = Duration::from_millis(10);
 const OVERRUN_COUNT_MAX: u8 = 3;
 /// After this many conflicts despite its locks, a transaction is probably slower than the expiries of its keys.
 const LOCKED_CONFLICT_COUNT_MAX: u8 = 2;
@@ -80,6 +82,9 @@ pub(super) struct Attempt {
     direct_reads: Option<Vec<(usize, Stamp)>>,
     /// Set if calls use an interactive job.
     patience: Option<Duration>,
+    /// In a cluster, the time that the latest job took to replay the log. The next one waits at least that long, so
+    /// that the replays of a slow caller take no longer than its own work.
+    replay_time: Duration,
     job: Option<OpenJob>,
     /// True if a job has stopped waiting for this attempt.
     has_lost_locks: bool,
@@ -177,6 +182,7 @@ impl Attempt {
             log: Log::new(),
             log_bytes: 0,
             patience: None,
+            replay_time: Duration::ZERO,
             job: None,
             has_lost_locks: false,
             overrun_count: 0,
@@ -553,6 +559,7 @@ impl Attempt {
         let ended = open.take_if(|it| it.connection().has_ended());
         self.has_lost_locks |= ended.is_some_and(|mut it| it.connection().has_expired());
         loop {
+            let replayed_at = (open.is_none() && self.handle.is_replicated()).then(Instant::now);
             let (mut job, answer) = match open.take() {
                 Some(mut job) => {
                     let deferred = self.log[job.sent_count..].to_vec();
@@ -564,7 +571,8 @@ impl Attempt {
                     let start = (self.log.clone(), action.clone());
                     let wasted = Arc::clone(&self.handle.node().wasted_locks);
                     let defers_expiries = self.locked_conflict_count >= LOCKED_CONFLICT_COUNT_MAX;
-                    let patience = Patience { limit: patience, wasted, defers_expiries };
+                    let limit = patience.max(self.replay_time);
+                    let patience = Patience { limit, wasted, defers_expiries };
                     let (job, connection, answer) =
                         Connection::open(start, &self.previous, patience, self.placement());
                     let open = OpenJob::new(&self.handle, connection);
@@ -573,6 +581,10 @@ impl Attempt {
                 }
             };
             if let Ok((result, logged)) = self.handle.caller().wait_for(answer).await {
+                if let Some(at) = replayed_at {
+                    let call_count = u32::try_from(self.log.len()).unwrap_or(u32::MAX);
+                    self.replay_time = at.elapsed().min(REPLAY_TIME_PER_CALL_MAX * call_count);
+                }
                 self.push(logged);
                 job.sent_count = self.log.len();
                 self.job = Some(job);

@@ -393,6 +393,8 @@ pub(super) struct Origin<R> {
     /// Since when a batch has been needed even without commands, and the writes that wait for it.
     pub(super) sync_requested_at: Option<Instant>,
     pub(super) plain_writes: Vec<OpId>,
+    /// True if the leader has reserved the slot for the next group.
+    pub(super) is_reserved: bool,
 }
 
 impl<R> Default for Origin<R> {
@@ -412,6 +414,7 @@ impl<R> Default for Origin<R> {
             queued_behind: None,
             sync_requested_at: None,
             plain_writes: Vec::new(),
+            is_reserved: false,
         }
     }
 }

@@ -27,7 +27,7 @@ impl Trio {
             {
                 return output;
             }
-            self.cores[2].wake_tasks();
+            self.cores.iter_mut().for_each(|it| it.wake_tasks());
             self.advance(1);
         }
         panic!("the job does not complete")
@@ -35,12 +35,16 @@ impl Trio {
 
     /// Sets two keys to 1, and starts an interactive job on the third node that has read the first.
     fn open_transaction(&mut self, tag: &str) -> Connection {
+        self.open_transaction_on(2, tag)
+    }
+
+    fn open_transaction_on(&mut self, core: usize, tag: &str) -> Connection {
         self.call(&format!("GRIDKV BLOCK {tag} multi 2 INCR {tag}a 2 INCR {tag}b"));
         let placement = transaction::Placement { token_key: &token_key(), is_replicated: true };
         let start = (Log::new(), get(&format!("{tag}a")));
         let (job, connection, answer) =
             Connection::open(start, &Log::new(), Duration::MAX, placement);
-        self.cores[2].submit(Submission::Job(job));
+        self.cores[core].submit(Submission::Job(job));
         assert_eq!(self.complete(answer).unwrap().0, value("1"));
         connection
     }
@@ -113,6 +117,23 @@ fn job_outlasts_its_timeout_after_restarts() {
     (0..600).for_each(|_| trio.advance(10));
     let answer = trio.complete(connection.send(Log::new(), get(&format!("{tag}b"))));
     assert_eq!(answer.unwrap().0, value("1"));
+}
+
+#[test]
+fn plain_write_waits_for_a_job_of_its_own_node() {
+    let mut trio = Trio::new();
+    for replication in trio.cores.iter_mut().flat_map(|it| &mut it.replication) {
+        replication.set_timeouts(Duration::from_secs(1), Duration::from_secs(5));
+    }
+    let tag = trio.tag(ORDERS[0]);
+    let mut connection = trio.open_transaction_on(0, &tag);
+    trio.run(Level::Quorum, &[format!("SET {} v", tag.trim_matches(['{', '}']))]);
+    (0..3_000).for_each(|_| trio.advance(10));
+    assert_eq!(trio.replies, "");
+    drop(connection.send(Log::new(), Action::Commit));
+    assert!(trio.complete(&mut connection.verdict).is_ok());
+    (0..100).for_each(|_| trio.advance(1));
+    assert_eq!(trio.replies, "+OK\r\n");
 }
 
 /// A new leader has missed the write of one key.
