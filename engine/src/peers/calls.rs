@@ -470,10 +470,13 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
         }
         return Ok(CallReply::Count(0));
     }
-    // The first result after a restart may count the keys of all databases.
     let is_cheap = stats.key_count <= census::CHEAP_COUNT_MAX;
     let shards =
         if is_cheap { census::current(handle).await? } else { census::recent(handle).await? };
+    if shards.iter().any(|it| !it.is_divided) {
+        // The count continues in the background. The caller uses other members, or asks again.
+        return Ok(CallReply::NotServing);
+    }
     let count = shards.iter().map(|it| it.databases[0].key_count).sum();
     Ok(if count == 0 { ONLY_HIDDEN_RECORDS } else { CallReply::Count(count) })
 }

@@ -26,7 +26,7 @@ use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::shard::HANG_THRESHOLD;
 use gridkv_storage::directory::{KeptFiles, MEMBER_CATALOG, TOPOLOGY};
 
-use super::calls::{await_retry, call};
+use super::calls::{await_retry, call, pause};
 use super::host::PeerHost;
 use super::start::{ClusterNode, data_error};
 use crate::api::handle::Handle;
@@ -42,6 +42,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a starting member waits for a majority before it relies on its own copy.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of calls in one exchange. A full catalog takes about 150.
 const STEP_COUNT_MAX: usize = 256;
 
@@ -66,6 +67,7 @@ struct State {
     /// The number of changes of users, and how many of them are durable.
     change_count: u64,
     durable_count: u64,
+    writing_since: Option<Instant>,
 }
 
 /// The catalog of a cluster node, shared by its cores.
@@ -162,24 +164,59 @@ impl Node {
     }
 }
 
-/// Makes the users durable. A thread does that, because a sync takes milliseconds.
-async fn persist(handle: &Handle) -> io::Result<()> {
-    if handle.node().catalog().is_durable() {
-        return Ok(());
+/// Marks the write of the users as finished when it is dropped.
+struct Writing(Arc<Node>);
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        self.0.catalog().lock().writing_since = None;
     }
-    let node = Arc::clone(handle.node());
-    let result = helper_thread::run("gridkv-users", move || node.catalog().write_users()).await?;
-    result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))
 }
 
-/// Stores a client's change on this node and on a majority. Returns false if that fails, or if the disk hangs.
+/// Makes the users durable. One thread at a time does that, because a sync takes milliseconds. Fails once the
+/// disk counts as hung.
+async fn persist(handle: &Handle) -> io::Result<()> {
+    let shared = handle.node().catalog();
+    let wanted_count = shared.lock().change_count;
+    loop {
+        let earlier = {
+            let mut state = shared.lock();
+            if state.durable_count >= wanted_count {
+                return Ok(());
+            }
+            let earlier = state.writing_since;
+            state.writing_since.get_or_insert_with(Instant::now);
+            earlier
+        };
+        match earlier {
+            Some(at) if at.elapsed() >= HANG_THRESHOLD => {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            Some(_) => pause(handle, WRITE_POLL_INTERVAL).await.map_err(io::Error::other)?,
+            None => {
+                let writing = Writing(Arc::clone(handle.node()));
+                let write = helper_thread::run("gridkv-users", move || {
+                    let writing = writing;
+                    writing.0.catalog().write_users()
+                });
+                let time_out = async {
+                    // A pause outlives its future, and would delay a shutdown.
+                    let started_at = Instant::now();
+                    while started_at.elapsed() < HANG_THRESHOLD {
+                        pause(handle, WRITE_POLL_INTERVAL).await.map_err(io::Error::other)?;
+                    }
+                    Err(io::ErrorKind::TimedOut.into())
+                };
+                let result = write.or(time_out).await.flatten();
+                result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))?;
+            }
+        }
+    }
+}
+
+/// Stores a client's change on this node and on a majority. Returns false if that fails.
 pub(crate) async fn commit(handle: &Handle) -> bool {
-    let time_out = async {
-        sleep(HANG_THRESHOLD).await;
-        false
-    };
-    let is_stored = async { persist(handle).await.is_ok() };
-    is_stored.or(time_out).await && reconcile(handle, Goal::Commit).await
+    persist(handle).await.is_ok() && reconcile(handle, Goal::Commit).await
 }
 
 /// Returns true if both nodes have the same entries after the reply to a request with these fields.

@@ -208,9 +208,20 @@ impl ReplicatedStep {
         (self.unqueried.drain(..).collect(), self.call.clone())
     }
 
-    /// Returns true if the step can finish without further replies.
+    /// Returns true if the step can finish without further replies. A migrating slot also needs a quorum of
+    /// its next replicas, which may have taken over.
     pub fn has_quorum(&self, is_selected: impl Fn(Token) -> bool) -> bool {
-        self.state.topology.migrating_count() == 0 && self.check_quorum(is_selected).is_ok()
+        let (placement, (from, end)) = (&self.state.placement, self.token_range());
+        let has_next_quorum = |token| {
+            let next = || placement.replica_set(token).next();
+            let count = next().filter(|it| self.responders.contains(it)).count();
+            !placement.replica_set(token).is_migrating()
+                || count >= self.quorums.read_size(next().count())
+        };
+        let runs = std::iter::successors(Some(from), |it| placement.run_end(*it).next());
+        let mut runs = runs.take_while(|token| end.is_none_or(|end| *token < end));
+        self.check_quorum(is_selected).is_ok()
+            && (!placement.is_migrating() || runs.all(has_next_quorum))
     }
 
     /// Returns true if the step has failed, and further members could make it succeed.
@@ -417,6 +428,23 @@ mod tests {
         let expected = [("k1", false), ("k2", true), ("k3", true)]
             .map(|(key, needs_read)| Candidate { key: key.into(), needs_read });
         assert_eq!(step.finish(|_| true).unwrap().0, expected);
+    }
+
+    #[test]
+    fn migrating_slot_needs_both_quorums() {
+        for (responders, has_quorum) in [(&[1][..], false), (&[2], false), (&[1, 2], true)] {
+            let mut state = state(1, 1);
+            let mut topology = Topology::clone(&state.topology);
+            topology.slots[0].next = [2].into_iter().collect();
+            (state.placement, state.topology) =
+                (Arc::new(Placement::new(&topology)), Arc::new(topology));
+            let mut step =
+                ReplicatedStep::by_token(state, QuorumConfig::default(), Token::MIN, 10, |_| true);
+            for node in responders {
+                step.on_reply(NodeId(*node), CallReply::Keys(Vec::new(), None, Vec::new()));
+            }
+            assert_eq!(step.has_quorum(|_| true), has_quorum, "{responders:?}");
+        }
     }
 
     /// The new owner may reply before it has the keys, and the old owner after it has dropped them.
