@@ -45,7 +45,8 @@ pub(super) fn rollback_matches_a_model(open: Open<'_>) {
             let key = [rng.u8(..3)];
             let len = [None, None, Some(10), Some(2_000), Some(70_000)][rng.usize(..5)];
             let value = len.map(|len| vec![rng.u8(..); len]);
-            let mutation = value.as_ref().map_or(delete(&key, number), |it| set(&key, it, number));
+            let mutation =
+                value.as_ref().map_or_else(|| delete(&key, number), |it| set(&key, it, number));
             apply(store, &mutation, START);
             model[usize::from(key[0])] = value;
             if rng.bool() {

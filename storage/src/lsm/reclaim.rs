@@ -174,7 +174,7 @@ impl Trees {
     /// Frees the current journal, unless it is short. fjall starts another only once it has [`JOURNAL_BYTES`], so it
     /// is filled with deletions of a key that does not exist.
     fn end_journal(&self) -> fjall::Result<()> {
-        let directory = self.records.path().ancestors().nth(2).unwrap_or(std::path::Path::new(""));
+        let directory = self.records.path().ancestors().nth(2).expect("a tree is in its database");
         let [journal] = &list_journals(directory)?[..] else { return Ok(()) };
         // The file is sparse.
         let used_bytes = journal.metadata()?.blocks() * 512;

@@ -113,7 +113,7 @@ fn reserved_slot_gets_no_write_from_a_round() {
         (false, |_| {}),
         (true, |it| _ = it.local.repair(it.now.at, 1)),
         (true, |it| {
-            assert!(!it.local.ensure_merged(it.now.at, Token(7), NodeId(2), Instant::ZERO))
+            assert!(!it.local.ensure_merged(it.now.at, Token(7), NodeId(2), Instant::ZERO));
         }),
     ];
     for (is_required, require) in cases {
