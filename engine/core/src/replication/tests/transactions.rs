@@ -120,7 +120,7 @@ fn job_outlasts_its_timeout_after_restarts() {
 }
 
 #[test]
-fn plain_write_waits_for_a_job_of_its_own_node() {
+fn plain_write_waits_for_local_job() {
     let mut trio = Trio::new();
     for replication in trio.cores.iter_mut().flat_map(|it| &mut it.replication) {
         replication.set_timeouts(Duration::from_secs(1), Duration::from_secs(5));
