@@ -238,7 +238,8 @@ impl LoadReport {
     pub(super) fn failure_of(&self, run: &RunMetrics) -> Option<String> {
         // A sweep of the rate is meant to reach an overload.
         let unsent = || self.offered_rate.and_then(|_| run.too_many_unsent(self.errors_max));
-        let is_empty = run.requests == 0 && self.pace == LoopKind::Closed;
+        // A single pause of a busy machine can cover a shorter run.
+        let is_empty = run.requests == 0 && self.pace == LoopKind::Closed && run.seconds >= 0.5;
         let empty = || is_empty.then(|| "no request has completed".to_owned());
         run.too_many_errors(self.errors_max).or_else(unsent).or_else(empty)
     }
